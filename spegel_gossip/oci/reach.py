@@ -34,7 +34,7 @@ class Reach:
     """Maps each digest to the repositories that reference it."""
 
     def __init__(self) -> None:
-        self._repositories: BoundedTable[Digest, dict[Repository, None]] = BoundedTable(MAX_DIGESTS)
+        self._repositories: BoundedTable[Digest, tuple[Repository, ...]] = BoundedTable(MAX_DIGESTS)
         self.on_reached: Callable[[Digest], None] = lambda _digest: None
         """Called when `add` records a digest that was not known before."""
         self.private: dict[Digest, Repository] = {}
@@ -44,30 +44,37 @@ class Reach:
 
     def add(self, registry: str, repository: str, digests: Iterable[Digest]) -> None:
         """Record that an image or request in this repository references these digests."""
+        named = ((registry, repository),)  # Most digests have one repository, and share this tuple.
         for digest in digests:
             known = self._repositories.get(digest)
             if known is None:
-                self._repositories[digest] = {(registry, repository): None}
+                self._repositories[digest] = named
                 self.on_reached(digest)
-                continue
-            self._repositories.move_to_end(digest)
-            known[registry, repository] = None
-            if len(known) > MAX_REPOSITORIES:
-                del known[next(iter(known))]
+            elif (registry, repository) in known:
+                self._repositories.move_to_end(digest)
+            else:
+                self._repositories[digest] = (known + named)[-MAX_REPOSITORIES:]
 
     def exclude(self, registry: str, repository: str, digests: Iterable[Digest]) -> None:
         """Record that an image or request in this filtered repository references these digests."""
+        named = registry, repository
         for digest in digests:
             if digest not in self.private:
-                self.private[digest] = registry, repository
+                self.private[digest] = named
                 self.on_excluded(digest)
 
     def forget(self, digest: Digest) -> None:
         self.private.pop(digest, None)
         self._repositories.pop(digest, None)
 
+    def trim(self, is_held: Callable[[Digest], bool], *, keep: int) -> None:
+        """Forget the digests that are not held, except the `keep` latest. Private digests stay private."""
+        absent = [digest for digest in reversed(self._repositories) if not is_held(digest)]
+        for digest in absent[keep:]:
+            del self._repositories[digest]
+
     def is_reached(self, digest: Digest) -> bool:
         return digest in self._repositories and digest not in self.private
 
     def reaches(self, registry: str, repository: str, digest: Digest) -> bool:
-        return (registry, repository) in self._repositories.get(digest, {})
+        return (registry, repository) in self._repositories.get(digest, ())

@@ -223,14 +223,11 @@ class Lookup:
         """Advertise blobs and tags that are added to the local store, and withdraw removed ones."""
         now = trio.current_time()
         match event:
-            case (
-                PartialChanged()
-                | PartialRemoved()
-                | PartialInterrupted()
-                | AvailabilityChanged()
-                | ImageRemoved()
-            ):
+            case PartialChanged() | PartialRemoved() | PartialInterrupted() | AvailabilityChanged():
                 # These change no record. Do not wake the driver up to 50 times a second per ingest.
+                return
+            case ImageRemoved(name):
+                self._shared.image_removed(name)
                 return
             case BlobAdded(digest, size):
                 self._shared.blob_added(digest, size)
@@ -242,8 +239,8 @@ class Lookup:
                 self.directory.withdraw(pack_key(digest), now)
             case TagChanged():
                 self._tag_changed(event)
-            case TagRemoved(name):
-                self._tags.removed(name)
+            case TagRemoved(tag):
+                self._tags.removed(tag)
             case ImageChanged():
                 self._shared.image_changed(event)
         self._driver.wake()

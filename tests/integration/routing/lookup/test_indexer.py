@@ -9,7 +9,7 @@ import trio.testing
 
 from fakes.virtual_time import settle
 from integration.routing.lookup.nodes import Nodes, until_true
-from spegel_gossip.interfaces.content import BlobAdded, BlobRemoved, ImageChanged, TagChanged
+from spegel_gossip.interfaces.content import BlobAdded, BlobRemoved, ImageChanged, ImageRemoved, TagChanged
 from spegel_gossip.interfaces.routing import NoHolderError
 from spegel_gossip.oci import media_type as types
 from spegel_gossip.oci.descriptor import Descriptor
@@ -17,7 +17,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import Manifest, parse_manifest_untrusted
 from spegel_gossip.oci.reach import Reach
 from spegel_gossip.oci.reference import Reference, TagName
-from spegel_gossip.routing.lookup import private_blobs
+from spegel_gossip.routing.lookup import private_blobs, shared_content
 from spegel_gossip.routing.lookup.indexer import ImageIndexer
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -159,3 +159,43 @@ async def test_many_filtered_digests_do_not_evict_a_stored_one(nodes, monkeypatc
 
     assert len(reach.private) <= 12
     assert not lookup.is_shared(Digest.of(SECRET))
+
+
+@pytest.mark.parametrize("has_filters", [True, False], ids=["filters", "repository scope"])
+@pytest.mark.parametrize("were_stored", [True, False], ids=["removed", "only requested"])
+async def test_old_digests_are_forgotten_unless_a_local_blob_or_image_has_them(
+    nursery, monkeypatch, has_filters, were_stored
+):
+    monkeypatch.setattr(shared_content, "RECENT_DIGESTS", 10, raising=False)
+    indexer = reader(image := manifest(LAYER))
+    shared = shared_content.SharedContent(
+        allows_tag=lambda _tag: True, indexer=indexer, has_filters=has_filters, state_dir=None
+    )
+    shared.report_to(None)
+    nursery.start_soon(indexer.run)
+    shared.image_changed(ImageChanged(Reference.parse(str(SHOWN)), Digest.of(image), 0.0))
+    await settle()
+    stored, *others = (Digest.of(bytes(size)) for size in range(100))
+    indexer.reach.add(SHOWN.registry, SHOWN.repository, [stored])
+    shared.blob_added(stored, 1)
+
+    for digest in others:
+        indexer.reach.add(SHOWN.registry, SHOWN.repository, [digest])
+        if were_stored:
+            shared.blob_added(digest, 1)
+            shared.blob_removed(digest)
+
+    assert not any(map(indexer.reach.is_reached, others[:-20]))
+    assert all(map(indexer.reach.is_reached, [stored, Digest.of(LAYER), *others[-10:]]))
+
+
+async def test_forgetting_a_removed_image_exposes_no_private_layer(nodes, monkeypatch):
+    monkeypatch.setattr(shared_content, "RECENT_DIGESTS", 10, raising=False)
+    lookup, reach = await holder(nodes, [SHOWN, HIDDEN])
+    for name in (SHOWN, HIDDEN):
+        await lookup.on_content(ImageRemoved(Reference.parse(str(name))))
+
+    reach.add(SHOWN.registry, SHOWN.repository, (Digest.of(bytes(size)) for size in range(100)))
+    reach.add(SHOWN.registry, SHOWN.repository, [Digest.of(SECRET), Digest.of(CONFIG)])
+
+    assert [one for one in (DECOY, SECRET, CONFIG, LAYER) if lookup.is_shared(Digest.of(one))] == [LAYER]
