@@ -79,7 +79,7 @@ class ContentRoot:
         """Open a blob's file and check that it has the expected size.
 
         Raises:
-            BlobVanishedError: the file is missing or has a different size.
+            ContentNotFoundError: the file is missing. `WrongBlobSizeError` if it has a different size.
             ContentStoreUnavailableError: the disk failed, or the whole store is gone.
         """
         try:
@@ -90,13 +90,13 @@ class ContentRoot:
                     f"the blob directory {self.blobs} no longer exists",
                     remedy="check that its volume is mounted, and restart the mirror",
                 ) from exc
-            raise BlobVanishedError(digest, "the blob's file no longer exists") from exc
+            raise ContentNotFoundError(digest) from exc
         except OSError as exc:
             raise ContentStoreUnavailableError(f"cannot open blob {digest}: {exc}") from exc
         actual = os.fstat(reader.fileno()).st_size
         if actual != size:
             reader.close()
-            raise BlobVanishedError(digest, f"the blob's file has {actual} bytes instead of {size}")
+            raise WrongBlobSizeError(digest, f"the blob's file has {actual} bytes instead of {size}")
         return reader
 
     def read_manifest(self, digest: Digest) -> bytes:
@@ -170,8 +170,8 @@ def _names(directory: Path) -> list[str]:
         return []
 
 
-class BlobVanishedError(ContentNotFoundError):
-    """The store lists a blob, but the blob's file is missing or has the wrong size."""
+class WrongBlobSizeError(ContentNotFoundError):
+    """The store lists a blob, but the blob's file has the wrong size."""
 
     def __init__(self, digest: Digest, reason: str) -> None:
         super().__init__(digest)

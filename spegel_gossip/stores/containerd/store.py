@@ -29,7 +29,7 @@ from spegel_gossip.stores.containerd.copies.hidden import UnwrappingReader
 from spegel_gossip.stores.containerd.puller import ContainerdPuller
 from spegel_gossip.stores.containerd.service import ContainerdLink, pull_sources_in
 from spegel_gossip.stores.containerd.watcher import ContainerdWatcher
-from spegel_gossip.stores.content_root import BlobVanishedError, ContentRoot
+from spegel_gossip.stores.content_root import ContentRoot, WrongBlobSizeError
 from spegel_gossip.stores.ingests import GrowingFile
 from spegel_gossip.stores.inventory import InventoriedStore
 from spegel_gossip.util.paths import is_dir
@@ -88,13 +88,15 @@ class ContainerdStore(InventoriedStore):
         if root is not None:
             try:
                 return root.open_blob(digest, size)
-            except BlobVanishedError as exc:
-                metrics.BLOBS_VANISHED.inc()
-                log.warning(
-                    "cannot serve a blob that containerd lists, because its file is missing or unusable",
-                    digest=str(digest),
-                    reason=exc.reason,
-                )
+            except ContentNotFoundError as exc:
+                # A missing file is normal, because the inventory learns of a deletion a moment later.
+                if isinstance(exc, WrongBlobSizeError):
+                    metrics.BLOBS_VANISHED.inc()
+                    log.warning(
+                        "cannot serve a blob that containerd lists, because its file is damaged",
+                        digest=str(digest),
+                        reason=exc.reason,
+                    )
                 self._watcher.remove_blobs([digest])
                 raise
         if not self.link.is_up:

@@ -18,7 +18,7 @@ from spegel_gossip.interfaces.content import (
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.stores import metrics
-from spegel_gossip.stores.content_root import BlobVanishedError, FileReader
+from spegel_gossip.stores.content_root import FileReader
 from spegel_gossip.stores.inventory import InventoriedStore
 from spegel_gossip.stores.layout.directory import INDEX_NAME, LayoutDirectory, in_thread
 from spegel_gossip.stores.layout.index import MAX_INDEX_BYTES
@@ -47,7 +47,7 @@ class LayoutStore(InventoriedStore):
         size = await self.size(digest)
         try:
             return self._layout.content.open_blob(digest, size)
-        except BlobVanishedError:
+        except ContentNotFoundError:
             metrics.BLOBS_VANISHED.inc()
             self._watcher.reverify(digest)
             raise

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 import trio
 from prometheus_client import REGISTRY
+from structlog.testing import capture_logs
 
 from integration.stores.conformance import content_of, read_all
 from integration.stores.containerd_table import NAME, TAG, Table
@@ -95,6 +96,26 @@ async def test_a_listed_blob_that_is_missing_on_disk_is_not_shared(table: Table)
     assert ghost not in table.store.blobs()
     with pytest.raises(ContentNotFoundError):
         await table.store.open(ghost)
+
+
+@pytest.mark.parametrize(("is_deleted", "levels"), [(True, []), (False, ["warning"])])
+async def test_a_truncated_blob_causes_a_warning_but_a_blob_that_was_just_deleted_does_not(
+    table: Table, is_deleted: bool, levels: list[str]
+) -> None:
+    digest = table.containerd.add_blob(b"layer")
+    await table.follow()
+    file = table.containerd.content / "blobs" / "sha256" / digest.hex
+    if is_deleted:
+        del table.containerd.listed[str(digest)]
+        file.unlink()
+    else:
+        file.write_bytes(b"lay")
+
+    with capture_logs() as logs, pytest.raises(ContentNotFoundError):
+        await table.store.open(digest)
+
+    assert [entry["log_level"] for entry in logs] == levels
+    assert digest not in table.store.blobs()
 
 
 async def test_hits_and_misses_make_no_call_to_containerd(table: Table) -> None:
