@@ -47,7 +47,7 @@ def rarely(*values):
     return pytest.param(*values, marks=pytest.mark.matrix)
 
 
-def image_with_files(name, count, size, *, is_gzipped=False, **attributes):
+def image_with_files(name, count, size, *, is_gzipped=False, beside=(), **attributes):
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as archive:
         for number in range(count):
@@ -55,9 +55,26 @@ def image_with_files(name, count, size, *, is_gzipped=False, **attributes):
             for attribute, value in {"size": size, **attributes}.items():
                 setattr(entry, attribute, value)
             archive.addfile(entry, io.BytesIO(b"x" * size))
+        for entry in beside:
+            archive.addfile(entry, io.BytesIO(b"x" * entry.size))
     plain = Blob.of(images.LAYER, buffer.getvalue())
     layer = Blob.of(images.LAYER_GZIP, gzip.compress(buffer.getvalue())) if is_gzipped else plain
     return images.image_of([(layer, plain.digest)], name, "amd64")
+
+
+def other_users(name, kind=tarfile.REGTYPE, *, size=0, target=""):
+    """Return a layer's entry that the mirror may not open."""
+    entry = tarfile.TarInfo(name)
+    entry.type, entry.size, entry.linkname, entry.uid, entry.mode = kind, size, target, 42, 0o700
+    return entry
+
+
+LEFT_BY_APT = (
+    other_users("partial", tarfile.DIRTYPE),
+    other_users("lock"),
+    other_users("hard-link", tarfile.LNKTYPE, target="lock"),
+    other_users("link", tarfile.SYMTYPE, target="lock"),
+)
 
 
 @contextmanager
@@ -146,7 +163,8 @@ def hold_up_unpacking(node, directory, monkeypatch):
 
 def files_after_a_power_loss(node, crashed):
     with mounted(node, node.containerd.root, "-o", "loop", str(crashed)):
-        return [path.read_bytes() for path in snapshot_root(node).glob("snapshots/*/fs/*")]
+        paths = snapshot_root(node).glob("snapshots/*/fs/**/*")
+        return sorted(b"directory" if path.is_dir() else path.read_bytes() for path in paths)
 
 
 @pytest.mark.parametrize("file_system", ["ext4", *(rarely(one) for one in MKFS if one != "ext4")])
@@ -168,7 +186,7 @@ def test_a_few_flushes_save_a_warm_image_and_leave_other_programs_data_unwritten
         b.wait_members("a", "b")
         is_unwritten = write_as_another_program(b)
         flushes_before = disk.flushes()
-        pull(lab, a, image := image_with_files("file", 1000, 5000, is_gzipped=True))
+        pull(lab, a, image := image_with_files("file", 1000, 5000, is_gzipped=True, beside=LEFT_BY_APT))
         wait_warm(b, image)
         (crashed,) = crashes
         assert disk.flushes() - flushes_before < 300  # containerd and btrfs cause most of them.
@@ -176,7 +194,20 @@ def test_a_few_flushes_save_a_warm_image_and_leave_other_programs_data_unwritten
         if file_system != "btrfs":  # It writes all data by itself when this many files are created.
             assert is_unwritten()
 
-    assert files_after_a_power_loss(b, crashed) == [b"x" * 5000] * 1000
+    assert files_after_a_power_loss(b, crashed) == [b""] * 3 + [b"directory"] + [b"x" * 5000] * 1000
+
+
+@pytest.mark.matrix
+def test_a_file_in_a_directory_that_the_mirror_cannot_open_survives_a_power_cut(lab, tmp_path):
+    a, b = boot(lab)
+    image = image_with_files("file", 0, 0, beside=[*LEFT_BY_APT, other_users("partial/hidden", size=5000)])
+    with own_disk(b, tmp_path) as disk:
+        lab.start_nodes(WARM)
+        pull(lab, a, image)
+        wait_until(lambda: image.root.digest in warm(b), what="the image to be warm", timeout=90)
+        crashed = disk.cut_power()
+
+    assert files_after_a_power_loss(b, crashed) == [b""] * 3 + [b"directory", b"x" * 5000]
 
 
 @pytest.mark.parametrize(

@@ -1,10 +1,15 @@
 """Flushing a snapshot's files, which come from an image."""
 
+import errno
 import os
+from types import SimpleNamespace
 
+import pytest
 import trio
 
 from spegel_gossip.stores.containerd.copies import writeback
+from spegel_gossip.stores.containerd.copies.flush import SnapshotFlush
+from spegel_gossip.stores.containerd.copies.snapshots import Snapshotter, Usage
 
 
 async def test_files_and_directories_are_flushed_without_opening_links_or_special_files(
@@ -38,3 +43,62 @@ async def test_a_pass_says_that_it_could_not_open_a_file_and_covers_the_others(t
     assert (whole.files, whole.is_complete) == (count + 1, True)
     assert partial.files > count
     assert not partial.is_complete
+
+
+def refuse_to_open(monkeypatch, name, error):
+    """Permissions do not stop a test that runs as root."""
+
+    def refusing(call):
+        def checked(path, *arguments, **options):
+            if str(path).endswith(f"/{name}"):
+                raise OSError(error, os.strerror(error))
+            return call(path, *arguments, **options)
+
+        return checked
+
+    monkeypatch.setattr(os, "open", refusing(os.open))
+    monkeypatch.setattr(os, "scandir", refusing(os.scandir))
+
+
+@pytest.mark.parametrize("snapshotter", ["overlayfs", "native"])
+@pytest.mark.parametrize(
+    ("refused", "error", "has_journal", "is_flushed"),
+    [
+        ("nothing", errno.EACCES, False, True),
+        ("partial", errno.EACCES, True, True),
+        ("lock", errno.EACCES, True, True),
+        ("home", errno.EACCES, True, False),
+        ("secret", errno.EACCES, True, False),
+        ("partial", errno.EMFILE, True, False),
+        ("partial", errno.EACCES, False, False),
+    ],
+)
+async def test_only_data_that_cannot_be_opened_needs_a_flush_of_a_whole_journalled_file_system(
+    tmp_path, monkeypatch, snapshotter, refused, error, has_journal, is_flushed
+):
+    files = tmp_path / "snapshots/1" / ("fs" if snapshotter == "overlayfs" else "")
+    for directory in ("partial", "home"):
+        (files / directory).mkdir(parents=True)
+    (files / "home/secret").write_bytes(b"x")
+    (files / "lock").touch()
+    (files / "hard").hardlink_to(files / "lock")
+    (files / "soft").symlink_to("home")
+    refuse_to_open(monkeypatch, refused, error)
+    monkeypatch.setattr(writeback, "has_journal", lambda _directory: has_journal)
+    monkeypatch.setattr(writeback, "_BTRFS_IOC_START_SYNC", 0)  # in case the test runs on btrfs
+    flush = SnapshotFlush(
+        link=SimpleNamespace(run=trio.to_thread.run_sync),
+        service=SimpleNamespace(usage=lambda _key: Usage(inodes=6), prepare=lambda *_: []),
+        snapshotter=Snapshotter(
+            name=snapshotter, root=tmp_path, directory=tmp_path / "snapshots", can_sync=True
+        ),
+        lease="lease",
+        key="key",
+        mounts=[bytes(files)],
+        file_system=None,
+    )
+    (extracted := trio.Event()).set()
+
+    await flush.write_data(extracted)
+
+    assert await flush.commit_metadata() == is_flushed

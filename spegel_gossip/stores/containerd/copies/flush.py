@@ -1,10 +1,23 @@
 """Makes an unfinished snapshot survive a power cut: writes its files' data, and then commits the metadata.
 
-That leaves other programs' data alone, behind which a pull's own flushes would queue. Only if the mirror
-cannot open every file must it flush the whole file system.
+The commit depends on the file system:
+
+    ext4, XFS  containerd adds an empty snapshot, and an `fsync` of the parent directory commits the journal.
+    btrfs      One transaction is committed, after which an `fsync` of each file has nothing left to write.
+    others     Each file gets an `fsync`, which may flush the device each time. So does unjournalled ext4.
+
+If the snapshot may have data that the mirror cannot open, `syncfs` flushes the whole file system instead.
+`syncfs` is the last choice, because a pull's own flushes would queue behind other programs' data.
 
 Any failed write raises `ContentStoreError`, and the snapshot must then be discarded. Its files would read
-correctly until they leave the page cache, and a second flush would succeed.
+correctly until they leave the page cache, and a second flush would succeed. A failed write can still go
+unnoticed in these cases:
+
+- Between two passes, the kernel writes a file and evicts its inode, or another program calls `fsync` on it.
+- The mirror cannot open the file, and Linux is older than 5.8, whose `syncfs` reports no errors at all.
+- The snapshots have a disk of their own that is not mounted, and another program calls `syncfs` there first.
+- The write belongs to a concurrent pull, and the mirror's `syncfs` receives the error before containerd does.
+  A second pull could take the error in the same way.
 """
 
 from __future__ import annotations
@@ -80,7 +93,7 @@ class SnapshotFlush:
     async def commit_metadata(self) -> bool:
         """Finish the flush after `write_data`. Return False if only `flush_file_system` can."""
         directory = self.snapshotter.directory_of(self.mounts)
-        if directory is None or not self._written.is_complete:
+        if directory is None or not await self._is_all_data_written(directory):
             return False
         if not await _on_disk(writeback.has_journal, directory):
             return (await _on_disk(writeback.flush_tree, directory)).is_complete
@@ -90,8 +103,24 @@ class SnapshotFlush:
         await _on_disk(writeback.flush_directory, directory.parent)
         return True
 
+    async def _is_all_data_written(self, directory: Path) -> bool:
+        """Return whether everything that `write_data` could not open is empty, as apt's `partial` is.
+
+        containerd can read every directory. If it counts no more inodes than the mirror, none is hidden.
+        """
+        if self._written.is_complete:
+            return True
+        if self._written.has_missed_data:
+            return False
+        usage = await self.link.run(self.service.usage, self.key)
+        visible = await _on_disk(writeback.count_inodes, self.snapshotter.files_in(directory))
+        return usage is not None and usage.inodes == visible
+
     async def tolerated_bytes(self) -> int:
-        """Return how much unwritten data the node has at most, if little of it is from other programs."""
+        """Return the amount of unwritten data on the node up to which `flush_file_system` need not wait.
+
+        The amount is the snapshot's own unwritten data, plus a small allowance for other programs.
+        """
         usage = await self.link.run(self.service.usage, self.key) or Usage()
         return IDLE_UNWRITTEN_BYTES + max(0, usage.size - self._written.size)
 

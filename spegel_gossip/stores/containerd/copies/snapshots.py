@@ -64,6 +64,10 @@ class Snapshotter:
         numbers = re.findall(re.escape(bytes(self.root)) + rb"/snapshots/(\d+)", b" ".join(mounts))
         return self.directory / str(max(map(int, numbers))) if self.directory and numbers else None
 
+    def files_in(self, snapshot: Path) -> Path:
+        """Return the part of a snapshot's directory that has the layer's files, which `Usage` describes."""
+        return snapshot / "fs" if self.name == "overlayfs" else snapshot
+
     def obstacle(self, *, has_budget: bool) -> Finding | None:
         """Return why this node must not unpack images in containerd's place, or None if it may."""
         mount = f"mount {self.root} into the mirror's container, read-only and at the same path"

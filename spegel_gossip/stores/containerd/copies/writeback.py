@@ -10,6 +10,7 @@ import ctypes
 import fcntl
 import os
 import re
+import stat
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
@@ -44,7 +45,10 @@ class TreePass:
     size: int = 0
 
     is_complete: bool = True
-    """False if a file could not be opened. Without capabilities, root cannot open other users' files."""
+    """False if a file or directory was left out. Without capabilities, root must obey their permissions."""
+
+    has_missed_data: bool = False
+    """Whether the pass left out anything other than forbidden directories and forbidden empty files."""
 
 
 def start_writeback(descriptor: int) -> None:
@@ -55,6 +59,27 @@ def start_writeback(descriptor: int) -> None:
 def write_tree(directory: Path) -> TreePass:
     """Write the data of the files below a directory, without their metadata or a flush of the device."""
     return _pass_over(directory, _write_files)
+
+
+def count_inodes(directory: Path) -> int:
+    """Count a directory and the visible inodes below it. As in containerd, hard links count once."""
+    count = 0
+    linked: set[int] = set()
+    pending = [str(directory)]
+    while pending:
+        trio.from_thread.check_cancelled()
+        path = pending.pop()
+        with suppress(OSError):
+            status = os.lstat(path)
+            if stat.S_ISDIR(status.st_mode):
+                count += 1
+                with os.scandir(path) as entries:
+                    pending += [entry.path for entry in entries]
+            elif status.st_nlink > 1:
+                linked.add(status.st_ino)
+            else:
+                count += 1
+    return count + len(linked)
 
 
 def has_journal(directory: Path) -> bool:
@@ -79,14 +104,22 @@ def flush_directory(directory: Path) -> None:
 
 
 def flush_tree(directory: Path) -> TreePass:
-    """Make a directory and everything below it survive a power cut, on any file system."""
+    """Make a directory and everything below it survive a power cut, on any file system.
+
+    The caller must know that the directories which the mirror cannot open hold no data.
+    """
     descriptor = os.open(directory, os.O_RDONLY)
+    has_committed_metadata = False
     # After one commit, btrfs does not flush the device for each file. Other file systems refuse these calls.
     with suppress(OSError):
         transaction = fcntl.ioctl(descriptor, _BTRFS_IOC_START_SYNC, bytes(8))
         fcntl.ioctl(descriptor, _BTRFS_IOC_WAIT_SYNC, transaction)
+        has_committed_metadata = True
     os.close(descriptor)
-    return _pass_over(directory, _flush_files)
+    covered = _pass_over(directory, _flush_files)
+    if has_committed_metadata and not covered.has_missed_data:
+        covered.is_complete = True
+    return covered
 
 
 def flush_file_system(descriptor: int) -> None:
@@ -114,8 +147,10 @@ def _pass_over(directory: Path, action: Callable[[Sequence[int]], None]) -> Tree
                     if is_directory:
                         pending += _entries(path)
                     descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
-                except OSError:
+                except OSError as exc:
                     covered.is_complete = False
+                    if not (isinstance(exc, PermissionError) and (is_directory or _is_empty_file(path))):
+                        covered.has_missed_data = True
                     continue
                 stack.callback(os.close, descriptor)
                 descriptors.append(descriptor)
@@ -123,6 +158,13 @@ def _pass_over(directory: Path, action: Callable[[Sequence[int]], None]) -> Tree
                 covered.size += os.fstat(descriptor).st_size
             action(descriptors)
     return covered
+
+
+def _is_empty_file(path: str) -> bool:
+    try:
+        return os.lstat(path).st_size == 0
+    except OSError:
+        return False
 
 
 def _entries(directory: str) -> list[tuple[str, bool]]:
