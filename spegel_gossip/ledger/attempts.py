@@ -227,6 +227,7 @@ class Attempts:
         queue.moved_at_ms = now_ms
         if attempt.cover is Cover.HELD and attempt.state is not AttemptState.SERVED:
             queue.latest_held = attempt
+        self._forget_idle_repositories(now_ms)
 
     def blob_requested(self, name: Reference, digest: Digest, now_ms: int) -> None:
         for attempt in self.served(name, digest, now_ms):
@@ -340,6 +341,15 @@ class Attempts:
             return attempt.state is AttemptState.DEFERRED and 0 <= age_ms <= MAX_UNCHANGED_PULL_MS
 
         return [*filter(may_have_stored, self._named(name))]
+
+    def _forget_idle_repositories(self, now_ms: int) -> None:
+        """Drop the repositories whose attempts can no longer store an image or be retried."""
+        while self._attempts:
+            latest = next(iter(self._attempts.values()))[-1]
+            may_be_retried = latest.is_recent(self._drained_at_ms(latest.name.registry, now_ms))
+            if may_be_retried or now_ms - latest.decided_at_ms <= MAX_PULL_MS:
+                return
+            self._attempts.popitem(last=False)
 
     def _is_abandoned(self, served: PullAttempt, now_ms: int) -> bool:
         """No event says that a pull has failed, or has found its image already in the store."""

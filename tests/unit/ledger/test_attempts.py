@@ -1,6 +1,7 @@
 import pytest
 
 from spegel_gossip.ledger.attempts import (
+    MAX_PULL_MS,
     MAX_UNFINISHED_PULLS,
     Attempts,
     AttemptState,
@@ -134,3 +135,23 @@ def test_only_a_queue_of_failing_pods_delays_a_retry_by_fifteen_minutes(others, 
             pulls.finish_deferred(OTHER, INDEX, at_ms)
 
     assert bool(pulls.failed(SLOW, 900_000)) == is_retry
+
+
+@pytest.mark.parametrize(("later_ms", "is_kept"), [(MAX_PULL_MS, True), (MAX_PULL_MS + 1, False)])
+def test_the_attempts_of_a_repository_that_is_never_pulled_again_are_forgotten(later_ms, is_kept):
+    pulls = Attempts()
+    pulls.add(PullAttempt(SLOW, 0))
+
+    pulls.add(PullAttempt(Reference.parse("registry.test/other:v1"), later_ms))
+
+    assert pulls.expects(SLOW, DIGEST, 1) == is_kept
+
+
+def test_an_old_attempt_is_kept_while_its_retry_waits_behind_failing_pulls():
+    pulls = Attempts()
+    pulls.add(first := PullAttempt(SLOW, 0))
+
+    for at_ms in range(0, 2 * MAX_PULL_MS, 300_000):
+        pulls.add(PullAttempt(Reference.parse(f"registry.test/other-{at_ms}:v1"), at_ms))
+
+    assert pulls.failed(SLOW, 2 * MAX_PULL_MS) is first
