@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
+from operator import is_
 from typing import Protocol
 
 from spegel_gossip.interfaces.content import ContentStoreError
@@ -68,6 +69,11 @@ class LocalImage:
     """
 
 
+def is_same_listing(earlier: Collection[LocalImage] | None, current: Collection[LocalImage]) -> bool:
+    """Return whether a store has not listed its images again. This is cheap enough for an idle loop."""
+    return earlier is not None and len(earlier) == len(current) and all(map(is_, earlier, current))
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ImageDates:
     built_at: float
@@ -122,10 +128,10 @@ class SpareStore(Protocol):
         """Return whether the images fit, if the spares of a lower priority are deleted."""
 
     def rank(self, image: Image, priority: Priority, *, dispensability: float = 0) -> None:
-        """Set a spare's priority. Within a priority, the highest `dispensability` gives way first."""
+        """Set a spare's priority. Within a priority, the highest `dispensability` is deleted first."""
 
     async def refresh(self) -> None:
-        """Reload the `images` mapping from the content store."""
+        """Reload the `images` mapping, if the content store may have changed."""
 
     async def dates(self, image: Image) -> ImageDates | None:
         """Return a stored image's dates, or None unless it is built for this node's platform."""

@@ -133,6 +133,8 @@ class Inventory:
         self.partials: dict[Digest, PartialStatus] = {}
         self.images: dict[Reference, ImageChanged] = {}
         self.availability = availability
+        self.revision = 0
+        """Increases whenever the store may have changed, so that a reader can skip a new listing."""
         self._events: deque[ContentEvent] = deque([AvailabilityChanged(availability)])
         self._wakeup = trio.Event()
 
@@ -217,6 +219,7 @@ class Inventory:
             await self._wakeup.wait()
 
     def _emit(self, event: ContentEvent) -> None:
+        self.revision += 1
         self._events.append(event)
         self._wakeup.set()
 
@@ -232,6 +235,10 @@ class InventoriedStore(ABC):
 
     def availability(self) -> Availability:
         return self._inventory.availability
+
+    @property
+    def revision(self) -> int:
+        return self._inventory.revision
 
     def blobs(self) -> Mapping[Digest, int]:
         return self._inventory.blobs

@@ -12,7 +12,7 @@ import trio
 from prometheus_client import Gauge
 
 from spegel_gossip.interfaces.content import ContentEvent, ContentStoreError, PartialChanged
-from spegel_gossip.interfaces.spares import Image, LocalImage, Priority, SpareStore
+from spegel_gossip.interfaces.spares import Image, LocalImage, Priority, SpareStore, is_same_listing
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.spares.census import Census
 from spegel_gossip.replication.spares.offer import Reply
@@ -21,6 +21,7 @@ from spegel_gossip.replication.spares.receiver import SpareReceiver
 from spegel_gossip.replication.spares.room import KUBELET_REMEDY, Room
 from spegel_gossip.util.concurrency import map_concurrently
 from spegel_gossip.util.findings import Check, Finding, format_names
+from spegel_gossip.util.wakeups import sleep_until_beat
 
 UNDER_REPLICATED = Gauge(
     "spegel_gossip_under_replicated_images",
@@ -81,6 +82,7 @@ class Replicator:
 
     def __post_init__(self) -> None:
         self._tracked: dict[str, _Tracked] = {}
+        self._listing: list[LocalImage] | None = None
         self._refresh_at = -math.inf
         self._down_at: dict[str, float] = {}
         """The time of the last failed probe of each registry."""
@@ -97,7 +99,7 @@ class Replicator:
                 await self._track_images()
                 await self._review_due()
             UNDER_REPLICATED.set(len(self._under_replicated()))
-            await trio.sleep(REPLICATION_INTERVAL)
+            await sleep_until_beat(REPLICATION_INTERVAL)
 
     def findings(self) -> Iterator[Finding]:
         yield from self.room.findings(Check.COPIES)
@@ -132,6 +134,9 @@ class Replicator:
         if now >= self._refresh_at:
             self._refresh_at = now + self._idle_interval
             await self.store.refresh()
+        listing = list(self.store.images.values())
+        if is_same_listing(self._listing, listing):
+            return
         images = {key: local for key, local in self.store.images.items() if not local.image.is_warm}
         for key in self._tracked.keys() - images.keys():
             del self._tracked[key]
@@ -148,13 +153,14 @@ class Replicator:
             elif local.is_spare:
                 await self.room.drop(local.image, "not_wanted")
         self.census.publish(tracked.local for tracked in self._tracked.values())
+        self._listing = listing
 
     async def _review_due(self) -> None:
         now, live = trio.current_time(), self.zones().keys()
         due = [
             tracked
-            for tracked in self._tracked.values()
-            if tracked.local.image.key in self.store.images
+            for key, tracked in self._tracked.items()
+            if key in self.store.images
             and (now >= tracked.review_at or not live >= tracked.placement.copies.complete)
         ]
 

@@ -1,12 +1,13 @@
 """Adds and deletes spares and warm images, and declines those that were removed a short time ago.
 
-The store decides which of them give way when disk space is short.
+The store decides which of them to delete when disk space is short.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Final
 
 import structlog
@@ -50,6 +51,7 @@ class Room:
         self.store = store
         self._refused_until: BoundedTable[Digest, float] = BoundedTable(MAX_REFUSALS)
         self._removals: BoundedTable[Digest, tuple[Image, int]] = BoundedTable(MAX_REFUSALS)
+        """Each removed image, without its descriptors to save memory, and how often it was removed."""
 
     def has(self, image: Image) -> bool:
         local = self.store.images.get(image.key)
@@ -90,7 +92,7 @@ class Room:
         if is_used:
             self.refuse(image)
         elif not self.is_refused(digest):  # Otherwise this is another name of the same image.
-            self._removals[digest] = image, count + 1
+            self._removals[digest] = replace(image, manifests=(), parts=()), count + 1
             self.refuse(image, removal_backoff(count + 1))
 
     def was_evicted(self, manifest: Digest) -> bool:

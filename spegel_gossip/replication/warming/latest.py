@@ -2,7 +2,8 @@
 
 Every node takes part, whatever its own settings. The first node to pull a new image announces it to all
 members, provided that some member warms images. A warming node also asks members for their images: several
-when it starts, and then one at intervals, which repairs a lost announcement.
+when it starts, and then one at intervals, which repairs a lost announcement. A list that has not changed is
+neither built nor processed again, so that an idle node's work hardly depends on the number of images.
 
 The first node also announces its pull when it has `begun`. That announcement is never repeated or passed on.
 
@@ -26,14 +27,14 @@ from enum import Enum, auto
 from typing import Annotated, Final, NoReturn
 
 import trio
-from msgspec import Meta
+from msgspec import Meta, structs
 
 from spegel_gossip.errors import DecodeError
 from spegel_gossip.interfaces.content import ContentEvent, ContentStoreError, ImageChanged, ImageRemoved
 from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
 from spegel_gossip.interfaces.messages import Unsigned, WireStruct, decode_untrusted, encode
 from spegel_gossip.interfaces.routing import Facts
-from spegel_gossip.interfaces.spares import Image, LocalImage, SpareStore
+from spegel_gossip.interfaces.spares import Image, LocalImage, SpareStore, is_same_listing
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
@@ -41,6 +42,7 @@ from spegel_gossip.replication.spares.offer import WireImage
 from spegel_gossip.replication.warming.succession import ImageRelease
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.concurrency import map_concurrently
+from spegel_gossip.util.wakeups import sleep_until_beat
 
 LATEST_PATH: Final = "/spares/latest"
 
@@ -67,6 +69,9 @@ HOLDER_TIMEOUT: Final = 2.0
 SYNC_INTERVAL: Final = 10.0
 JOIN_INTERVAL: Final = 0.25
 """Seconds between checks for members that a starting node has not asked yet."""
+
+LATE_JOIN_INTERVAL: Final = 1.0
+"""Replaces `JOIN_INTERVAL` after the first `SYNC_INTERVAL`, so that an idle node has no extra wake-ups."""
 
 
 class _Evidence(WireStruct, frozen=True):
@@ -135,11 +140,19 @@ class LatestImages:
         """The pulls that may be news, each with the time of the version that it has replaced here."""
         self._has_pulled = trio.Event()
         self._asked: set[str] = set()
+        self._own_list: tuple[list[LocalImage], _Latest] | None = None
+        """The last response, and the store's images from which it was built."""
+        self._list_hashes: dict[str, int] = {}
+        """A hash of the list that each live member sent last."""
 
     @property
     def is_synced(self) -> bool:
         """Whether this node has asked all members, or as many as a starting node asks."""
         return len(self._asked) >= MAX_CALLS or self._asked.issuperset(self.peers())
+
+    def hear_again(self) -> None:
+        """Pass each member's next list to `on_heard`, even if the list has not changed."""
+        self._list_hashes.clear()
 
     async def held(self, is_listed: Callable[[LocalImage], bool]) -> list[ImageRelease]:
         """Return some of this node's shared images for its own platform, as of the last refresh."""
@@ -175,13 +188,20 @@ class LatestImages:
                 self._claim(release.image)
             return await exchange.respond(200)
         try:
-            await self.store.refresh()
-            # A packed spare is left out, because its time is from the clock of the node that offered it.
-            releases = await self.held(lambda local: not local.is_spare or local.image.is_warm)
+            message = await self._list_own_images()
         except ContentStoreError:
             return await exchange.respond(503)
-        releases.sort(key=lambda release: -release.image.updated_at)
-        return await exchange.respond(200, body=self._encode(releases[:MAX_IMAGES]), sealed=True)
+        return await exchange.respond(200, body=encode(message), sealed=True)
+
+    async def _list_own_images(self) -> _Latest:
+        await self.store.refresh()
+        images = list(self.store.images.values())
+        if self._own_list is None or not is_same_listing(self._own_list[0], images):
+            # A packed spare is left out, because its time is from the clock of the node that offered it.
+            releases = await self.held(lambda local: not local.is_spare or local.image.is_warm)
+            releases.sort(key=lambda release: -release.image.updated_at)
+            self._own_list = images, self._message(releases[:MAX_IMAGES])
+        return structs.replace(self._own_list[1], sent_at_ms=_ms(self.wall_clock()))
 
     async def serve_begun(self, request: PeerRequest, exchange: PeerExchange) -> None:
         self._hear_untrusted(request.sender, request.body, ReportKind.BEGUN)
@@ -189,7 +209,7 @@ class LatestImages:
 
     async def announce_begun(self, image: Image) -> None:
         if await self.facts.lookup(self._warming) is not None and (releases := await self._dated([image])):
-            body = self._encode(releases)
+            body = encode(self._message(releases))
             await self._tell_members(lambda peer: self.call(peer, BEGUN_PATH, body))
 
     async def run_announcer(self) -> NoReturn:
@@ -208,17 +228,22 @@ class LatestImages:
     async def run_sync(self) -> NoReturn:
         """Subscribe to announcements, and ask members for their latest images."""
         self.facts.publish(self._warming, Fact(0))
+        join_interval = JOIN_INTERVAL
         while True:
+            members = set(self.peers()) | self._list_hashes.keys()
             sync_at = trio.current_time() + SYNC_INTERVAL
             while trio.current_time() < sync_at:
                 if not self.is_synced:
                     await self._ask(set(self.peers()) - self._asked, MAX_CALLS - len(self._asked))
-                await trio.sleep(JOIN_INTERVAL)
+                await sleep_until_beat(join_interval)
+            join_interval = LATE_JOIN_INTERVAL
+            if not members.issubset(self.peers()):
+                self.hear_again()  # Other members may hold the images that a departed member reported.
             await self._ask(self.peers(), 1)
 
     async def _ask(self, peers: Collection[str], count: int) -> None:
         async def ask(peer: str) -> None:
-            await self._images_of(peer)
+            await self._hear_if_changed(peer)
             if len(self._asked) < MAX_CALLS:
                 self._asked.add(peer)
 
@@ -248,6 +273,15 @@ class LatestImages:
                     return False
         return True
 
+    async def _hear_if_changed(self, peer: str) -> None:
+        if (body := await self.call(peer, LATEST_PATH, None)) is not None:
+            with suppress(DecodeError):
+                message = _decode_untrusted(body)
+                list_hash = hash((message.platform, message.images, message.evidence))
+                if self._list_hashes.get(peer) != list_hash:
+                    self._report_untrusted(peer, message, ReportKind.LISTED)
+                    self._list_hashes[peer] = list_hash
+
     async def _images_of(self, peer: str) -> list[ImageRelease]:
         if (body := await self.call(peer, LATEST_PATH, None)) is not None:
             with suppress(DecodeError):
@@ -266,7 +300,7 @@ class LatestImages:
     async def _announce(self, release: ImageRelease) -> None:
         async def send(peer: str) -> None:
             if self._announced.get(release.image.name) is release.image:
-                await self.call(peer, LATEST_PATH, self._encode([release]))
+                await self.call(peer, LATEST_PATH, encode(self._message([release])))
 
         await self._tell_members(send)
 
@@ -275,13 +309,17 @@ class LatestImages:
         self.rng.shuffle(peers)
         await map_concurrently(send, peers, limit=MAX_CALLS)
 
-    def _encode(self, releases: Sequence[ImageRelease]) -> bytes:
+    def _message(self, releases: Sequence[ImageRelease]) -> _Latest:
         images = (WireImage.of(replace(one.image, parts=one.image.parts[:1])) for one in releases)
         evidence = (_Evidence(_ms(one.built_at), _ms(one.arrived_at), one.base) for one in releases)
-        return encode(_Latest(self.platform, tuple(images), tuple(evidence), _ms(self.wall_clock())))
+        return _Latest(self.platform, tuple(images), tuple(evidence), _ms(self.wall_clock()))
 
     def _hear_untrusted(self, peer: str, body: bytes, kind: ReportKind) -> list[ImageRelease]:
-        message, now = decode_untrusted(body, _Latest, what="list of latest images"), self.wall_clock()
+        self._list_hashes.pop(peer, None)  # The peer's next list may undo this message.
+        return self._report_untrusted(peer, _decode_untrusted(body), kind)
+
+    def _report_untrusted(self, peer: str, message: _Latest, kind: ReportKind) -> list[ImageRelease]:
+        now = self.wall_clock()
 
         def on_own_clock(at_ms: int) -> float:
             return now - max(0, message.sent_at_ms - at_ms) / 1000
@@ -298,6 +336,10 @@ class LatestImages:
         ]
         self.on_heard(ImageReport(peer, releases, kind))
         return releases
+
+
+def _decode_untrusted(body: bytes) -> _Latest:
+    return decode_untrusted(body, _Latest, what="list of latest images")
 
 
 def _ms(seconds: float) -> int:

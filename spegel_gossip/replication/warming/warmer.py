@@ -29,7 +29,7 @@ from spegel_gossip.interfaces.content import (
     ContentStoreError,
     PartialChanged,
 )
-from spegel_gossip.interfaces.spares import Image, LocalImage, Priority, SpareStore
+from spegel_gossip.interfaces.spares import Image, LocalImage, Priority, SpareStore, is_same_listing
 from spegel_gossip.ledger.pulls import PULL_TTL
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
@@ -39,6 +39,7 @@ from spegel_gossip.replication.warming.succession import ImageRelease, choose_su
 from spegel_gossip.util.backoff import backoff
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.findings import Check, Finding, format_names
+from spegel_gossip.util.wakeups import next_beat
 
 log = structlog.get_logger(__name__)
 
@@ -111,6 +112,10 @@ class Warmer:
         """The images in `_begun` that would be chosen once pulled."""
         self._chosen_for: list[LocalImage] | None = None
         """This node's images when the successors were chosen, or None if they must be chosen again."""
+        self._reviewed: list[LocalImage] | None = None
+        """The `_chosen_for` that the last review has acted on, or None if that review failed."""
+        self._interests: tuple[set[str], set[Digest]] = set(), set()
+        """The repositories in use and the chosen manifests, which decide what `hear` keeps of a report."""
         self._failures: BoundedTable[Digest, _Failure] = BoundedTable(MAX_HEARD)
         """The last failure of each image, by its manifest."""
         self._used: set[Digest] = set()
@@ -163,6 +168,8 @@ class Warmer:
             else:
                 known, _ = self._heard.get(image.key, (None, ""))
                 if known is None:
+                    if len(self._heard) >= MAX_HEARD:
+                        self._forget(next(iter(self._heard)))
                     known, self._pending, self._chosen_for = release, None, None
                 elif (merged := known.merged(release)) != known:
                     known, self._chosen_for = merged, None
@@ -192,6 +199,7 @@ class Warmer:
 
     def _forget(self, key: str) -> None:
         self._heard.pop(key, None)
+        self.latest.hear_again()  # A member may still list the image.
         self._chosen_for = None
 
     async def on_content(self, event: ContentEvent) -> None:
@@ -258,14 +266,25 @@ class Warmer:
             while True:
                 self._wake = trio.Event()
                 with suppress(ContentStoreError):  # The store reports its own outages.
-                    await self._review(nursery)
+                    if not self._is_idle():
+                        await self._review(nursery)
                     if not is_listening:  # `hear` needs to know this node's images.
                         is_listening = True
                         nursery.start_soon(self.latest.run_sync)
-                with trio.move_on_after(WARMING_INTERVAL):
+                with trio.move_on_at(next_beat(WARMING_INTERVAL)):
                     await self._wake.wait()
 
+    def _is_idle(self) -> bool:
+        """Return whether the last review has left no work, and nothing has changed since."""
+        has_news = self._is_stale or self._chosen_for is not self._reviewed or self._pending is None
+        if has_news or self._job is not None or self._begun or self._failures:
+            return False
+        if self._pending or any(map(self._is_due, self._missing)):
+            return False
+        return is_same_listing(self._reviewed, self.store.images.values())
+
     async def _review(self, nursery: trio.Nursery) -> None:
+        self._reviewed = None
         for release in list(self._begun.values()):
             is_running = self._job is not None and _has_same_manifests(self._job[0], release.image)
             if not is_running and self.latest.wall_clock() >= release.image.updated_at + PULL_TTL:
@@ -278,7 +297,9 @@ class Warmer:
                 self._is_stale = True
                 raise
             self._chosen_for = None
-        await self._drop_unwanted(await self._successors())
+        successors = await self._successors()
+        reviewed = self._chosen_for
+        await self._drop_unwanted(successors)
         WARM_IMAGES.set(len(self.warm_images()))
         successors, ready = [*await self._successors(), *self._ahead], self._ready()
         self._missing = [image for image in successors if image.manifest.digest not in ready]
@@ -296,13 +317,14 @@ class Warmer:
                 for one in self._pending
             ):
                 scope.cancel()
+        self._reviewed = reviewed
 
     async def _successors(self) -> list[Image]:
         """Return the images to keep warm. They are chosen again only after a change."""
         if self.store.obstacle is not None:
             self._ahead, self._chosen_for = [], None
             return []
-        if self._chosen_for != (images := list(self.store.images.values())):
+        if not is_same_listing(self._chosen_for, images := list(self.store.images.values())):
             used = await self.latest.held(lambda local: local.is_used)
             others = await self.latest.held(lambda local: local.image.is_warm)
             others += [release for release, _ in self._heard.values()]
@@ -311,6 +333,11 @@ class Warmer:
             ahead = choose_successors(used, [*others, *begun], self._wants) if begun else []
             self._ahead = [one.image for one in ahead if one.image.key in self._begun]
             self._chosen_for = images
+            repositories = {one.repository for one in self._used_images()}
+            interests = repositories, {one.manifest.digest for one in self._chosen}
+            if interests != self._interests:
+                self._interests = interests
+                self.latest.hear_again()
         return self._chosen
 
     async def _drop_unwanted(self, successors: Sequence[Image]) -> None:

@@ -280,6 +280,7 @@ class ContainerdWatcher:
             self._meanwhile = None
         self._retry_unlisted(attempts)
         records = {record.name: record for record in result.images} | meanwhile.images
+        self._inventory.revision += 1  # Labels can change without an event.
         self.hidden.replace_all(filter(None, records.values()))
         names = [
             *self._images.replace_all(filter(None, records.values())),
@@ -326,6 +327,7 @@ class ContainerdWatcher:
         record = await self._read_content(load)
         if meanwhile is not None:
             meanwhile.images[name] = record
+        self._inventory.revision += 1  # A second record of one image causes no event.
         self.hidden.put(name, record)
         if record is None:
             self._images.remove(name)

@@ -422,6 +422,50 @@ async def test_tags_that_have_come_and_gone_cause_no_work(cluster, autojump_cloc
     assert (considered, node.warm()) == ({"v1", "v49", "v50"}, ["app:v50"])
 
 
+async def test_an_idle_cluster_does_not_look_at_its_images_again(cluster, autojump_clock):
+    puller, node, work = cluster.add(), cluster.add(updates=True), []
+    await node.pull("app:v1")
+    await puller.pull("app:v2", wait=3 * SYNC_INTERVAL)
+    for one in (puller, node):
+        one.latest.is_shared = lambda name: not work.append(name)
+    node.rank = lambda image, _priority: work.append(image.name)
+
+    await trio.sleep(3 * SYNC_INTERVAL)
+
+    assert (work, node.warm()) == ([], ["app:v2"])
+
+
+async def test_an_update_in_an_unchanged_list_is_warmed_once_the_node_uses_its_repository(
+    cluster, autojump_clock
+):
+    puller, node = cluster.add(), cluster.add(updates=True)
+    await puller.pull("app:v2", wait=3 * SYNC_INTERVAL)
+
+    await node.pull("app:v1", wait=2 * SYNC_INTERVAL)
+
+    assert node.warm() == ["app:v2"]
+
+
+@pytest.mark.parametrize("does_leave", [True, False], ids=["leaves", "removes it"])
+@pytest.mark.parametrize(("holders", "copies"), [(1, []), (2, ["v1"])])
+async def test_an_image_is_known_for_as_long_as_any_member_lists_it(
+    cluster, autojump_clock, does_leave, holders, copies
+):
+    node, _bystander = cluster.add(on=["pool=gpu:app"]), cluster.add()
+    for _ in range(holders):
+        image = await (last := cluster.add()).pull("app:v1", wait=20 * SYNC_INTERVAL)
+    if does_leave:
+        del cluster.nodes[last.name]
+    else:
+        await last.remove(image)
+    await trio.sleep(30 * SYNC_INTERVAL)
+
+    node.warmer.set_labels({"pool": "gpu"})
+    await trio.sleep(2 * COPY_SECONDS)
+
+    assert node.copies == copies
+
+
 async def test_the_warm_image_follows_a_tag_that_moves_and_moves_back(cluster, autojump_clock):
     puller, node = cluster.add(), cluster.add(warm=["."])
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import partial
@@ -90,6 +89,10 @@ class ContainerdSpares:
         self._unfinished: dict[str, _Unfinished] = {}
         self._manifests: dict[Digest, Manifest] = {}
         self._refreshing = trio.Lock()
+        self._listed_revision: int | None = None
+        """The store's revision when `images` was listed, or None if a copy was added or removed since."""
+        self._sizes: list[StoredCopy] = []
+        self._sized_for: object = None
         self.images: dict[str, LocalImage] = {}
 
     @property
@@ -107,7 +110,16 @@ class ContainerdSpares:
     def rank(self, image: Image, priority: Priority, *, dispensability: float = 0) -> None:
         self._ranks[image.key] = priority, dispensability
 
-    def stored_copies(self) -> list[StoredCopy]:
+    def stored_copies(self) -> Sequence[StoredCopy]:
+        """The keeper calls this each second, so the sizes are computed again only after a change."""
+        labels = self._keeper.labels
+        inputs = self.images, dict(self._ranks), dict(self._unpacked), labels.kept, labels.may_discard()
+        if self._unfinished or inputs != self._sized_for:
+            self._sizes = self._size_copies()
+        self._sized_for = None if self._unfinished else inputs
+        return self._sizes
+
+    def _size_copies(self) -> list[StoredCopy]:
         ranked = [(one.image, Rank.UNFINISHED_COPY, 0.0) for one in self._unfinished.values()]
         for image in (local.image for local in self.images.values() if local.is_spare):
             default = Priority.WARM if image.is_warm else Priority.USED
@@ -130,35 +142,46 @@ class ContainerdSpares:
         async with self._refreshing:
             self._store.require_listed()
             await self._deleter.delete_stale_leases()
-            if self._unpacker is not None:
-                with suppress(ContentStoreError):  # CRI may still be starting. Unpacking asks again.
-                    self._snapshotter = await self._unpacker.snapshotter()
-            records = await self._store.link.call(ContainerdService.images)
-            images: dict[str, LocalImage] = {}
-            for record in _without_aliases([record for record in records if record.spare_of is None]):
-                for image in await self._platforms(record):
-                    images[image.key] = self._local(image, is_spare=False, is_used=True)
-            for record in (record for record in records if record.spare_of is not None):
-                if (spare := await self._spare(record)) is None:
-                    continue
-                if spare.is_warm:
-                    with suppress(ContentStoreError):  # The estimate stands until the next refresh.
-                        await self._measure(spare)
-                if spare.key in images and await self._is_kept_by_containerd(spare):
-                    await self._deleter.delete_record(_kind_of(spare).record_name(spare))
-                else:
-                    images[spare.key] = self._local(spare, is_spare=True, is_used=spare.key in images)
-            remaining = {local.image.manifest.digest for local in images.values()}
-            for local in self.images.values():
-                if local.image.manifest.digest not in remaining:
-                    self._on_evicted(local.image)
-            self.images = images
-            self._forget_deleted()
-            self._stored_at = {key: at for key, at in self._stored_at.items() if key in remaining}
-            self._unpacked = {key: usages for key, usages in self._unpacked.items() if key in images}
-            self._ranks = {key: rank for key, rank in self._ranks.items() if key in images}
-            SPARE_BYTES.set(copy_bytes(self._keeper.state()))
-            self._keeper.note_change()
+            if (revision := self._store.revision) != self._listed_revision and await self._list_images():
+                self._listed_revision = revision
+
+    async def _list_images(self) -> bool:
+        """Reload `images`. Return False if a detail is missing, so that the next refresh must try again."""
+        is_complete = True
+        if self._unpacker is not None:
+            try:
+                self._snapshotter = await self._unpacker.snapshotter()
+            except ContentStoreError:  # CRI may still be starting. Unpacking asks again.
+                is_complete = False
+        records = await self._store.link.call(ContainerdService.images)
+        images: dict[str, LocalImage] = {}
+        for record in _without_aliases([record for record in records if record.spare_of is None]):
+            for image in await self._platforms(record):
+                images[image.key] = self._local(image, is_spare=False, is_used=True)
+        for record in (record for record in records if record.spare_of is not None):
+            if (spare := await self._spare(record)) is None:
+                continue
+            if spare.is_warm:
+                try:
+                    await self._measure(spare)
+                except ContentStoreError:  # The estimate stands until the next refresh.
+                    is_complete = False
+            if spare.key in images and await self._is_kept_by_containerd(spare):
+                await self._deleter.delete_record(_kind_of(spare).record_name(spare))
+            else:
+                images[spare.key] = self._local(spare, is_spare=True, is_used=spare.key in images)
+        remaining = {local.image.manifest.digest for local in images.values()}
+        for local in self.images.values():
+            if local.image.manifest.digest not in remaining:
+                self._on_evicted(local.image)
+        self.images = images
+        self._forget_deleted()
+        self._stored_at = {key: at for key, at in self._stored_at.items() if key in remaining}
+        self._unpacked = {key: usages for key, usages in self._unpacked.items() if key in images}
+        self._ranks = {key: rank for key, rank in self._ranks.items() if key in images}
+        SPARE_BYTES.set(copy_bytes(self._keeper.state()))
+        self._keeper.note_change()
+        return is_complete
 
     async def dates(self, image: Image) -> ImageDates | None:
         if (config := await self._config(image)) is None or not self._is_native(config):
@@ -196,6 +219,7 @@ class ContainerdSpares:
             async with self._refreshing:
                 # Listed before the refresh, so that even an immediate eviction is noticed.
                 self.images = {image.key: self._local(image, is_spare=True, is_used=False)} | self.images
+                self._listed_revision = None
                 self.rank(image, priority)
         finally:
             del self._unfinished[key]
@@ -208,6 +232,7 @@ class ContainerdSpares:
         async with self._refreshing:
             await self._deleter.delete_record(_kind_of(image).record_name(image), keep_layers_of=unpacked)
             self.images = {key: local for key, local in self.images.items() if key != image.key}
+            self._listed_revision = None
         await self.refresh()
 
     def _forget_deleted(self) -> None:
