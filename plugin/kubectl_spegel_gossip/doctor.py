@@ -15,6 +15,7 @@ from typing import Final
 import click
 
 from kubectl_spegel_gossip import eviction, session
+from kubectl_spegel_gossip.admission import admission_warnings
 from kubectl_spegel_gossip.image_collection import collection_warnings
 from kubectl_spegel_gossip.in_pod import STDERR, STDOUT
 from kubectl_spegel_gossip.kubectl import ClusterError, ForbiddenError, Json, Kubectl, field_selector
@@ -38,7 +39,9 @@ CHECK: Final = "pods"
 TAINT_CHECK: Final = "startup-taint"
 EVICTION_CHECK: Final = "eviction"
 COLLECTION_CHECK: Final = "image-collection"
+ADMISSION_CHECK: Final = "admission"
 _SUBJECTS: Final = {
+    ADMISSION_CHECK: "the spec of the mirror's pods",
     TAINT_CHECK: "the startup taint",
     EVICTION_CHECK: "minFreeSpace",
     COLLECTION_CHECK: "the kubelet's image collection",
@@ -174,6 +177,15 @@ def _taint_findings(problems: Sequence[TaintProblem]) -> list[Json]:
     return [{"check": TAINT_CHECK, **asdict(problem), "about": [], "link": LINK} for problem in problems]
 
 
+def _check_admission(release: Release, only: str | None = None) -> list[Json]:
+    """Check the node `only`, or all nodes."""
+    mirrors = [one for one in release.mirrors if only in {None, one.node}]
+    return [
+        {"check": ADMISSION_CHECK, "level": "warn", **asdict(warning), "about": [], "link": LINK}
+        for warning in admission_warnings(mirrors, release.daemonset)
+    ]
+
+
 def _check_kubelets(target: Target, nodes: Sequence[Json], only: str | None = None) -> list[Json]:
     """Check the node `only`, or all nodes."""
     specs = {
@@ -241,6 +253,7 @@ def _check_cluster(target: Target, flags: Sequence[str], *, as_json: bool) -> in
     pods = _check_pods(target, nodes)
     added = _taint_findings(_check_taints(target.kubectl, nodes or [], target.releases))
     added += _check_kubelets(target, nodes or [])
+    added += _check_admission(target.release)
     if as_json:
         health = _cluster_json(target, flags, pods, added)
         print_json(health)
@@ -324,7 +337,11 @@ def _added_findings(target: Target, node: str) -> list[Json]:
     """Return the problems of one node that its mirror cannot see."""
     nodes = target.kubectl.items_if_allowed("nodes", field_selector("metadata.name", node)) or []
     taints = [problem for problem in _check_taints(target.kubectl, nodes, target.releases) if problem.nodes]
-    return [*_taint_findings(taints), *_check_kubelets(target, nodes, node)]
+    return [
+        *_taint_findings(taints),
+        *_check_kubelets(target, nodes, node),
+        *_check_admission(target.release, node),
+    ]
 
 
 def _print_json_with(report: Json, added: Sequence[Json]) -> None:

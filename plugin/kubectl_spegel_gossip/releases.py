@@ -61,7 +61,7 @@ class Mirror:
 
     @property
     def status_address(self) -> tuple[str, int]:
-        container = next(one for one in self.pod["spec"]["containers"] if one["name"] == CONTAINER)
+        container = mirror_container(self.pod["spec"])
         port = next(one["containerPort"] for one in container["ports"] if one["name"] == "status")
         return self.pod["status"]["podIP"], port
 
@@ -71,9 +71,14 @@ def is_ready(node_or_pod: Json) -> bool:
     return any(one["type"] == "Ready" and one["status"] == "True" for one in conditions)
 
 
+def mirror_container(pod_spec: Json) -> Json:
+    """Find the container by its name, because a mesh may inject its sidecar first."""
+    return next(dict(one) for one in pod_spec["containers"] if one["name"] == CONTAINER)
+
+
 def mirror_settings(pod_spec: Json) -> dict[str, list[str]]:
     """Return the values that a pod gives each of the mirror's flags, or else its environment variable."""
-    container = next(one for one in pod_spec["containers"] if one["name"] == CONTAINER)
+    container = mirror_container(pod_spec)
     variables = {
         one["name"].removeprefix("SPEGEL_GOSSIP_").lower().replace("_", "-"): [str(one.get("value", "?"))]
         for one in container.get("env", [])
