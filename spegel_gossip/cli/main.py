@@ -17,6 +17,7 @@ import click
 
 from spegel_gossip.cli.output import print_line
 from spegel_gossip.errors import ConfigError, SpegelGossipError
+from spegel_gossip.util.chart_values import with_chart_values
 from spegel_gossip.version import __version__
 
 PROGRAM: Final = "spegel-gossip"
@@ -234,7 +235,7 @@ def run_cli(arguments: Sequence[str]) -> int:
     except click.ClickException as exc:
         return _fail(exc.format_message(), exc.exit_code)
     except ConfigError as exc:
-        return _fail(str(exc), INVALID_USAGE)
+        return _fail(with_chart_values(str(exc)), INVALID_USAGE)
     except SpegelGossipError as exc:
         return _fail(str(exc), FAILED)
     except BrokenPipeError:

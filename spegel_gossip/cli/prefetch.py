@@ -17,6 +17,7 @@ from spegel_gossip.diagnostics.admin.client import admin_get, admin_post
 from spegel_gossip.diagnostics.admin.shapes import PrefetchNodeShape, PrefetchShape
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.oci.reference import Reference
+from spegel_gossip.util.chart_values import with_chart_values
 from spegel_gossip.util.findings import format_bytes
 
 POLL_INTERVAL: Final = 0.5
@@ -188,7 +189,7 @@ def _show(display: ProgressView, node: PrefetchNodeShape) -> None:
 def describe(node: PrefetchNodeShape) -> str:
     match node["state"]:
         case "failed":
-            return f"failed ({node['problem']}): {node['detail']}"
+            return f"failed ({node['problem']}): {with_chart_values(node['detail'])}"
         case "done" if not node["total"]:
             return "already present"
         case "done":

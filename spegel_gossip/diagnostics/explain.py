@@ -42,6 +42,7 @@ from spegel_gossip.oci.manifest import IndexEntry, Manifest, ManifestKind, parse
 from spegel_gossip.oci.platforms import choose, platform_of_machine
 from spegel_gossip.oci.reference import Reference, TagName, pinned
 from spegel_gossip.oci.walk import walk
+from spegel_gossip.util.chart_values import with_chart_values
 from spegel_gossip.util.concurrency import map_concurrently
 from spegel_gossip.util.findings import Check, format_names
 
@@ -59,7 +60,7 @@ def from_registry(why: str, remedy: str = "") -> DecisionShape:
     """`remedy` tells the operator how to make the pull use the cluster instead."""
     decision: DecisionShape = {"source": "upstream", "members": [], "why": why}
     if remedy:
-        decision["remedy"] = remedy
+        decision["remedy"] = with_chart_values(remedy, problem=why)
     return decision
 
 
@@ -191,7 +192,7 @@ class Explainer:
         if self._has_resolver:
             decision, known = await self._resolve(reference)
             if self._parts.config.tag_policies.policy_of(name).is_never:
-                decision["remedy"] = _ALLOW_TAG
+                decision["remedy"] = with_chart_values(_ALLOW_TAG)
             elif known is None and report.digest is None:
                 decision = self._not_found(NoHolderError(name), report)
                 if (error := self._parts.resolver.report.outage_of(reference)) is not None:

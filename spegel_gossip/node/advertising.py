@@ -145,7 +145,7 @@ def _is_kubernetes_source(source: str) -> bool:
 
 def _remedy(source: str) -> str:
     if _is_kubernetes_source(source):
-        return "allow this node to reach the API server, or use --seed-dns instead"
+        return "allow this node to reach the API server, or use DNS discovery instead of --kubernetes-service"
     return f"correct {source}, or check this machine's DNS configuration"
 
 

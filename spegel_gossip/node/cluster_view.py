@@ -23,6 +23,7 @@ from spegel_gossip.interfaces.messages import encode
 from spegel_gossip.interfaces.spares import Image
 from spegel_gossip.node.assembly import Parts
 from spegel_gossip.node.diagnosis import make_early_pulls
+from spegel_gossip.util.chart_values import with_chart_values
 from spegel_gossip.util.findings import Finding, Level
 
 REFRESH_TIMEOUT = 2.2
@@ -119,7 +120,6 @@ def make_cluster_view(parts: Parts, reporter: Reporter) -> ClusterView:
 
 
 def _reported(finding: Finding) -> ReportedFinding:
-    details = (
-        () if finding.level is Level.OK else (finding.cause, finding.summary, finding.remedy, finding.about)
-    )
+    remedy = with_chart_values(finding.remedy, problem=finding.summary)
+    details = () if finding.level is Level.OK else (finding.cause, finding.summary, remedy, finding.about)
     return ReportedFinding(finding.check.value, finding.level.value, *details)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import NotRequired, TypedDict
 
+from spegel_gossip.util.chart_values import with_chart_values
 from spegel_gossip.util.findings import Finding
 
 
@@ -42,7 +43,7 @@ def finding_shape(finding: Finding) -> FindingShape:
         "check": finding.check.value,
         "level": finding.level.value,
         "summary": finding.summary,
-        "remedy": finding.remedy,
+        "remedy": with_chart_values(finding.remedy, problem=finding.summary),
         "age_s": None if finding.age is None else round(finding.age, 1),
         "diff": finding.diff,
         "cause": finding.cause,

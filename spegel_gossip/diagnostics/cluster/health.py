@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from spegel_gossip.diagnostics.cluster.collector import MissingReports
 from spegel_gossip.diagnostics.cluster.reports import ReportedFinding, StatusReport
 from spegel_gossip.diagnostics.cluster.shapes import CheckShape, HealthShape, ProblemShape, SpeedShape
+from spegel_gossip.util.chart_values import with_chart_values
 from spegel_gossip.util.findings import Check, format_count, format_names
 
 DOCS: Final = "https://github.com/spegel-gossip/spegel-gossip/blob/main/docs"
@@ -230,7 +231,7 @@ def _version(version: str, newest: str, *, is_supported: bool) -> ReportedFindin
 def _not_joined(seed_check: SeedCheck, own_name: str) -> Iterator[tuple[str, ReportedFinding]]:
     level, remedy = "fail", "check that the mirror runs on that node, then run `spegel-gossip doctor` there"
     if not seed_check.lists_all_nodes:
-        level, remedy = "warn", f"{remedy}; if the node is gone, remove it from --seed"
+        level, remedy = "warn", with_chart_values(f"{remedy}; if the node is gone, remove it from --seed")
     for name, reason in seed_check.absent.items():
         yield name, ReportedFinding(Check.JOINED, level, "the mirror is not in the cluster", reason, remedy)
     if not seed_check.is_complete:
