@@ -19,6 +19,7 @@ from prometheus_client import Counter, Gauge
 
 from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.swim.address import Address
+from spegel_gossip.util.cluster_domain import in_cluster_domain
 
 SEEDS = Gauge("spegel_gossip_discovery_seeds", "Seed addresses found by the latest discovery round.")
 FAILURES = Counter("spegel_gossip_discovery_failures", "Failed queries to a seed source.")
@@ -106,6 +107,7 @@ class NamedSeeds:
     """
 
     def __init__(self, flag: str, host: str, port: int) -> None:
+        host = in_cluster_domain(host)
         self.name = f"{flag} [{host}]:{port}" if ":" in host else f"{flag} {host}:{port}"
         self._host = host
         self._port = port
