@@ -1,5 +1,6 @@
 """The installer's last step: the mirrors check the cluster, and the user learns how to do that."""
 
+import json
 import shlex
 import shutil
 import subprocess
@@ -9,11 +10,14 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import click
+import yaml
 
 from installer import RELEASE, ROOT, Node, Pod, step
-from installer.cluster import Cluster
+from installer.cluster import Cluster, query, run
 from installer.nodes import is_ready
-from installer.pods import MIRROR_SELECTOR, doctor, node_of
+from installer.pods import MIRROR_SELECTOR, doctor, doctor_argv, node_of
+from kubectl_spegel_gossip.admission import OPT_OUT, admission_warnings
+from kubectl_spegel_gossip.releases import Mirror
 from spegel_gossip.cli.output import print_line
 
 CHECK_TIMEOUT = 45.0
@@ -22,10 +26,18 @@ CHECK_TIMEOUT = 45.0
 New pods find their peers by DNS, which caches for up to 30 s.
 """
 
+_TEST_CONTAINER = "doctor"
+
 
 def check_release(cluster: Cluster) -> None:
-    """Run `helm test` until it passes or the timeout expires, and print the last report."""
-    argv = cluster.helm_argv("test", RELEASE)
+    """Run `helm test` until it passes or the timeout expires, and print the last report.
+
+    If the cluster's policies keep the test's pod from finishing, a mirror's pod runs the same checks.
+    """
+    pods = cluster.items("pods", MIRROR_SELECTOR)
+    obstacle = _test_pod_obstacle(cluster)
+    asked = next(filter(is_ready, pods), None) if obstacle else None
+    argv = doctor_argv(cluster, asked, "--cluster", "--pull") if asked else cluster.helm_argv("test", RELEASE)
     deadline = time.monotonic() + CHECK_TIMEOUT
     established = {node["metadata"]["name"] for node in cluster.items("nodes") if is_ready(node)}
     while True:
@@ -35,13 +47,48 @@ def check_release(cluster: Cluster) -> None:
             break
     if not has_passed:
         sys.stderr.write(done.stderr)
-    pod = f"--selector=app.kubernetes.io/instance={RELEASE},app.kubernetes.io/component=test"
-    cluster.kubectl("logs", pod, "--tail=-1", remedy="check the test pod's events", capture=False)
-    cluster.kubectl("delete", "pod", pod)
+    if asked:
+        sys.stdout.write(done.stdout)
+        print_line(f"warning: {obstacle}", err=True)
+    else:
+        _print_test_log(cluster)
+    _print_admission_warnings(cluster, pods)
     if not has_passed:
         raise click.ClickException("the chart is installed, but a check failed: fix it and run this again")
     if done.returncode:
         step("the checks fail only for nodes that are not ready, or have only just joined")
+
+
+def _test_pod_obstacle(cluster: Cluster) -> str:
+    """Return why the pod of `helm test` would not finish, or "". A dry run shows how it would be admitted."""
+    hooks = run(*cluster.helm_argv("get", "hooks", RELEASE), remedy="check your kubeconfig", capture=True)
+    pod = next(one for one in yaml.safe_load_all(hooks) if one and one["kind"] == "Pod")
+    # The pod of an earlier test may still have the name.
+    pod["metadata"]["generateName"] = pod["metadata"].pop("name")
+    argv = cluster.kubectl_argv("create", "--dry-run=server", "--filename=-", "--output=json")
+    try:
+        admitted = query(*argv, stdin=json.dumps(pod))
+    except click.ClickException as exc:
+        return f"`helm test` cannot run, so a mirror ran the checks: {exc.message}"
+    if sidecars := [one["name"] for one in admitted["spec"]["containers"] if one["name"] != _TEST_CONTAINER]:
+        return (
+            f"admission injects {', '.join(sidecars)} into the chart's hooks. Unless that sidecar exits, "
+            f"`helm test` fails, and an uninstall cleans no node: {OPT_OUT}"
+        )
+    return ""
+
+
+def _print_admission_warnings(cluster: Cluster, pods: Sequence[Pod]) -> None:
+    daemonset = next(iter(cluster.items("daemonsets", MIRROR_SELECTOR)), None)
+    for warning in admission_warnings((Mirror(dict(pod)) for pod in pods), daemonset):
+        print_line(f"warning: {warning.title}: {warning.summary}\n  {warning.remedy}", err=True)
+
+
+def _print_test_log(cluster: Cluster) -> None:
+    pod = f"--selector=app.kubernetes.io/instance={RELEASE},app.kubernetes.io/component=test"
+    options = f"--container={_TEST_CONTAINER}", "--tail=-1"
+    cluster.kubectl("logs", pod, *options, remedy="check the test pod's events", capture=False)
+    cluster.kubectl("delete", "pod", pod)
 
 
 def print_next_steps(context: str | None) -> None:

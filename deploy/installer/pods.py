@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -14,15 +15,26 @@ import click
 
 from installer import RELEASE, Pod
 from installer.cluster import Cluster, query
+from kubectl_spegel_gossip.releases import CONTAINER, mirror_container
 
 MIRROR_SELECTOR = (
     f"--selector=app.kubernetes.io/instance={RELEASE},"
-    "app.kubernetes.io/component notin (cleanup,node,pull,wait,test)"
+    "app.kubernetes.io/component notin (cleanup,node,pull,wait,test,install)"
 )
 
 
 COMMAND_LABEL = "spegel-gossip/installer"
 """Marks the pods that run one command, which an interrupted run can leave behind."""
+
+REFUSED = "cannot be created"
+"""Begins the error of a pod that the API server did not admit."""
+
+_COMMAND = "command"
+
+_ABOUT_THE_MIRROR = re.compile(
+    r"container\.apparmor\.|kubectl\.kubernetes\.io/default-|prometheus\.io/scrape$"
+)
+"""The annotations that no other pod inherits. The chart's `_pods.tpl` says why."""
 
 POLL_INTERVAL = 2.0
 LOG_LINES = 10
@@ -79,29 +91,47 @@ def failures(pods: Sequence[Pod]) -> Iterator[Failure]:
             yield Failure(pod["metadata"]["name"], node, container["name"], reason, has_run=bool(ended))
 
 
-def run_pod(cluster: Cluster, mirror: Pod, node: str, container: Mapping[str, Any]) -> str:
-    """Run one container on a node, with the mirror's image and privileges. Return its error, or ""."""
+def command_pod(mirror: Pod, node: str, container: Mapping[str, Any]) -> Pod:
+    """Return a pod that runs one container on a node, and that passes the same policies as the mirror.
+
+    `mirror` is the DaemonSet's template, because a running pod also has what admission has added.
+    """
     spec = mirror["spec"]
     mounted = {mount["name"] for mount in container.get("volumeMounts", [])}
-    inherited = _pick(spec["containers"][0], "image", "securityContext", "terminationMessagePolicy")
-    manifest = {
+    inherited = _pick(
+        mirror_container(spec), "image", "resources", "securityContext", "terminationMessagePolicy"
+    )
+    # With the mirror's name, the DaemonSet would adopt the pod, and the Services would list it.
+    own = {"app.kubernetes.io/name": f"{RELEASE}-install", "app.kubernetes.io/component": "install"}
+    annotations = mirror["metadata"].get("annotations", {})
+    return {
         "apiVersion": "v1",
         "kind": "Pod",
-        "metadata": {"generateName": f"{RELEASE}-install-", "labels": {COMMAND_LABEL: "true"}},
+        "metadata": {
+            "generateName": f"{RELEASE}-install-",
+            "labels": {**mirror["metadata"]["labels"], **own, COMMAND_LABEL: "true"},
+            "annotations": {
+                key: text for key, text in annotations.items() if not _ABOUT_THE_MIRROR.match(key)
+            },
+        },
         "spec": {
             **_pick(spec, "hostNetwork", "imagePullSecrets", "securityContext", "tolerations"),
             "nodeName": node,
             "restartPolicy": "Never",
             "automountServiceAccountToken": False,
             "enableServiceLinks": False,
-            "containers": [{"name": "command", **inherited, **container}],
+            "containers": [{"name": _COMMAND, **inherited, **container}],
             "volumes": [volume for volume in spec["volumes"] if volume["name"] in mounted],
         },
     }
+
+
+def run_pod(cluster: Cluster, mirror: Pod, node: str, container: Mapping[str, Any]) -> str:
+    """Run a `command_pod`. Return its error, or ""."""
     try:
-        pod = cluster.create(manifest)
+        pod = cluster.create(command_pod(mirror, node, container))
     except click.ClickException as exc:
-        return f"cannot be created: {exc.message}"
+        return f"{REFUSED}: {exc.message}"
     try:
         return _wait_for_pod(cluster, pod["metadata"]["name"])
     finally:
@@ -114,19 +144,32 @@ def _wait_for_pod(cluster: Cluster, name: str) -> str:
         time.sleep(POLL_INTERVAL)  # noqa: TID251 - the installer has no event loop
         with suppress(click.ClickException):
             pod = query(*cluster.kubectl_argv("get", "pod", name, "--output=json"))
+            if _has_succeeded(pod):
+                return ""
             for failure in failures([pod]):
                 return failure.reason
-            if pod["status"]["phase"] == "Succeeded":
-                return ""
             if pod["status"]["phase"] == "Failed":
                 return f"failed: {pod['status'].get('message')}"
     return f"did not finish within {POD_TIMEOUT:.0f} s"
 
 
+def _has_succeeded(pod: Pod) -> bool:
+    """The pod's phase does not say, because an injected sidecar keeps the pod running."""
+    return any(
+        one["name"] == _COMMAND and one["state"].get("terminated", {}).get("exitCode") == 0
+        for one in pod["status"].get("containerStatuses", [])
+    )
+
+
+def doctor_argv(cluster: Cluster, mirror: Pod, *options: str) -> list[str]:
+    where = cluster.kubectl_argv("exec", mirror["metadata"]["name"], f"--container={CONTAINER}")
+    return [*where, "--", RELEASE, "doctor", *options]
+
+
 def doctor(cluster: Cluster, mirror: Pod, *options: str) -> dict[str, Any]:
     """Return the report of `doctor` in a mirror's pod, which is empty if the mirror does not respond."""
-    argv = [*cluster.kubectl_argv("exec", mirror["metadata"]["name"]), "--", RELEASE, "doctor", "--json"]
-    done = subprocess.run([*argv, *options], capture_output=True, text=True, check=False)  # noqa: S603
+    argv = doctor_argv(cluster, mirror, "--json", *options)
+    done = subprocess.run(argv, capture_output=True, text=True, check=False)  # noqa: S603
     with suppress(ValueError):
         return dict(json.loads(done.stdout))
     return {}

@@ -16,6 +16,7 @@ from installer.cluster import Cluster
 from installer.nodes import is_ready, unready_names
 from installer.pods import MIRROR_SELECTOR, POLL_INTERVAL, Failure, failures, node_of, run_pod
 from installer.release import write_release
+from kubectl_spegel_gossip.releases import mirror_container
 from spegel_gossip.cli.output import print_line
 
 REVISION_LABEL = "controller-revision-hash"
@@ -173,33 +174,33 @@ class _NewPods:
         for pod in new:
             if (failure := next(failures([pod]), None)) is None:
                 continue
+            template = progress.daemonset["spec"]["template"]
             may_help = failure.is_pull_error and failure.node not in self._restored
-            if not (may_help and _restore_hosts(self._cluster, pod)):
+            if not (may_help and _restore_hosts(self._cluster, template, failure.node)):
                 raise click.ClickException(_explain(self._cluster, [failure, *failures(new)]))
             self._restored.add(failure.node)
             self._ignored.add(failure.pod)
             self._cluster.delete_pods(failure.pod)
 
 
-def _restore_hosts(cluster: Cluster, pod: Pod) -> bool:
-    """Remove an earlier release's entries from the hosts.toml files on a pod's node, if possible.
+def _restore_hosts(cluster: Cluster, template: Pod, node: str) -> bool:
+    """Remove an earlier release's entries from the hosts.toml files on a node, if possible.
 
     A mirror that crashed leaves them behind, and on k3s those of releases before 0.6.0 break every pull.
     The node cannot pull the image that would repair them, so this uses one that it has run before.
     """
-    node = pod["spec"]["nodeName"]
-    mirror = pod["spec"]["containers"][0]
+    mirror = mirror_container(template["spec"])
     if "--write-hosts" not in mirror["args"]:
         return False
     revisions = _revisions(cluster)
-    images = [one["data"]["spec"]["template"]["spec"]["containers"][0]["image"] for one in revisions]
+    images = [mirror_container(one["data"]["spec"]["template"]["spec"])["image"] for one in revisions]
     container = {
         "args": ["hosts", "remove", *(one for one in mirror["args"] if one.startswith("--hosts-dir="))],
         "imagePullPolicy": "Never",
         "volumeMounts": [one for one in mirror["volumeMounts"] if one["name"].startswith("hosts")],
     }
     for image in dict.fromkeys(images):
-        if image != mirror["image"] and not run_pod(cluster, pod, node, container | {"image": image}):
+        if image != mirror["image"] and not run_pod(cluster, template, node, container | {"image": image}):
             step(f"{node} could not pull the image: restored its hosts.toml, and trying again")
             return True
     return False

@@ -12,7 +12,7 @@ import click
 
 from installer import RELEASE, Node, Pod, step
 from installer.cluster import Cluster, run
-from installer.pods import MIRROR_SELECTOR, doctor, run_pod
+from installer.pods import MIRROR_SELECTOR, REFUSED, doctor, run_pod
 from installer.release import deletion_argv, earlier_revisions, render_mirror, values_of
 from installer.rollout import roll_out
 from kubectl_spegel_gossip.pod_checks import exclusion
@@ -99,6 +99,9 @@ def try_on_one_node(cluster: Cluster, chart: Sequence[str], node: Node, timeout:
         step(f"not proven that {name} pulls images: even without the mirror, a test pod {error_before}")
         return
     elif error := run_pod(cluster, mirror, name, _PULL):
+        if error.startswith(REFUSED):
+            step(f"not proven that {name} pulls images: a test pod {error}")
+            return
         if _AFTER_RESOLVING.match(error):
             step(f"{name} still resolves image names; for another reason than the mirror, a test pod {error}")
             return
