@@ -2,7 +2,7 @@
 # A null value selects the program's default, listed in docs/reference/settings.md. An empty section keeps its defaults.
 
 image:
-  # -- No image is published under this name yet. scripts/install builds one and sets this value.
+  # -- No image is published under this name yet. scripts/install builds an image and sets this value.
   repository: ghcr.io/spegel-gossip/spegel-gossip
   # -- When the kubelet pulls the mirror's own image.
   pullPolicy: IfNotPresent
@@ -26,7 +26,7 @@ namespaceOverride: ""
 namespace:
   # -- Render the Namespace with the labels below, for `kubectl apply`. Helm's --create-namespace sets no labels.
   create: false
-  # -- Labels for that Namespace. Pod Security must allow hostNetwork and hostPath volumes.
+  # -- Labels for the rendered Namespace. Pod Security must allow hostNetwork and hostPath volumes.
   labels:
     pod-security.kubernetes.io/enforce: privileged
 
@@ -66,7 +66,7 @@ service:
     port: 29503
 
 cluster:
-  # -- Clusters that share a network need different names or different keys. scripts/install names a new one.
+  # -- Clusters that share a network need different names or different keys. scripts/install names a new cluster.
   name: null
   key:
     # -- An existing Secret with the cluster keys under `secretKey`. Required when rendering without cluster access
@@ -83,10 +83,10 @@ discovery:
   kind: dns
   # -- Additional nodes to join through, as HOST or HOST:PORT.
   seeds: []
-  # -- IP addresses of long-lived nodes, through which a new node joins before cluster DNS works there. They may be gone.
-  # scripts/install sets them unless you do. They are used only with hostNetwork and without cluster.plaintext.
+  # -- IP addresses of long-lived nodes, through which a new node joins before cluster DNS works there. Outdated addresses
+  # are harmless. scripts/install sets the hints unless you do. They need hostNetwork, and cluster.plaintext off.
   seedHints: []
-# -- The cluster's DNS domain, in which the headless Service is resolved.
+# -- The cluster's DNS domain. With the default, each pod reads the real domain from its resolv.conf.
 clusterDomain: cluster.local.
 
 # -- The topology zone. Kubernetes 1.35 and later copy it from the Node to a label of the pod.
@@ -113,9 +113,9 @@ spegelGossip:
   # -- When the cluster resolves tags instead of the registry, as REGEX=never|cluster|fresh:TTL. The first match wins.
   # @default -- `never` for every image
   tagPolicies: []
-  # -- Download manifests from the registry twice a day, so that it does not delete their images as unused. On by default.
+  # -- Download manifests twice a day, so that the registry does not delete shared images as unused. On by default.
   renewManifests: null
-  # -- The registry of a request that names none, as from a client other than containerd.
+  # -- The registry to assume if a request names no registry, as with clients other than containerd.
   defaultRegistry: null
   # -- The path of containerd's socket on the node.
   containerdSock: /run/containerd/containerd.sock
@@ -135,14 +135,14 @@ spegelGossip:
   keepLayers: null
   # -- Maximum disk space per node for the layers that keepLayers keeps, such as 50GiB.
   keepLayersBudget: null
-  # -- Release kept layers and spare copies when free disk space falls below this, such as 20% or 10GiB.
+  # -- Delete kept layers and spare copies when free disk space falls below this, such as 20% or 10GiB.
   minFreeSpace: null
   # -- Keep every image on at least this many nodes, by storing spare copies (docs/tasks/spares.md).
   minCopies: null
   # -- Regular expressions that limit minCopies to matching images.
   # @default -- all images
   minCopiesMatches: []
-  # -- When a node pulls the next version of an image, unpack it on the nodes that use that image.
+  # -- When a node pulls the next version of an image, unpack that version on the other nodes that use the image.
   warmUpdates: false
   # -- Regular expressions that limit warmUpdates to matching images.
   # @default -- all images
@@ -185,32 +185,32 @@ startupTaint:
       memory: 192Mi
 
 cleanup:
-  # -- After `helm uninstall`, a DaemonSet reverts the mirror's changes on every node. Helm waits for it.
+  # -- After `helm uninstall`, a DaemonSet reverts the mirror's changes on every node. Helm waits for that cleanup.
   enabled: true
-  # -- Also empty the state directories.
+  # -- Also delete the mirror's files in each node's state directory.
   removeState: false
   # -- Also delete the generated key. By default it is kept for the next installation.
   removeKey: false
   # -- Give the cleanup's pods a NetworkPolicy, which they need in a namespace that denies all traffic. Turn this off if
-  # you may not create one.
+  # you may not create NetworkPolicies.
   networkPolicy: true
-  # -- How long to wait for all nodes. Those that are down, or have not finished by then, are named in an Event.
+  # -- How long to wait for all nodes. An Event names the nodes that are down or unfinished.
   timeoutSeconds: 120
   # -- The nodes to clean.
   # @default -- every node that could have run the pod: Linux, not virtual, and without the systemd unit
   nodeSelector: {}
-  # -- Let a cleanup from `helm template` run although the mirror's DaemonSet exists, for a node that has left its
-  # selection (docs/tasks/uninstall.md#cleaning-one-node).
+  # -- Let a cleanup from `helm template` run although the mirror's DaemonSet exists, to clean a node that no longer
+  # runs the mirror (docs/tasks/uninstall.md#cleaning-one-node).
   whileInstalled: false
 
 resources:
   requests:
-    # -- On a node whose CPUs are all busy, the mirror gets no more than this (docs/tasks/resources.md).
+    # -- The CPU time that the mirror gets on a node whose CPUs are all busy (docs/tasks/resources.md).
     cpu: 100m
     # -- The memory that the scheduler reserves for each mirror.
     memory: 96Mi
   limits:
-    # -- Transfers add up to about 100 MiB of buffers. The page cache counts towards this limit but is reclaimable.
+    # -- The mirror's memory limit, which must include about 100 MiB of transfer buffers (docs/tasks/resources.md).
     memory: 256Mi
 # -- How many earlier revisions of the DaemonSet are kept for a rollback.
 revisionHistoryLimit: 10
@@ -221,17 +221,17 @@ updateStrategy:
   type: RollingUpdate
   rollingUpdate:
     maxUnavailable: 10%
-# -- Must exceed the 25 s for which the mirror drains active transfers.
+# -- How long a pod may take to stop. The mirror drains active transfers for up to 25 s, so allow more.
 terminationGracePeriodSeconds: 40
 # -- The pods' priority. With the default, a mirror can preempt other pods on a full node.
 priorityClassName: system-node-critical
-# -- Create a ResourceQuota for the priority class. GKE admits system-critical pods only in namespaces that have one.
+# -- Create a ResourceQuota for the priority class. GKE admits system-critical pods only in namespaces with such a quota.
 # @default -- on if the API server's version indicates GKE
 priorityClassQuota: null
 # -- The nodes that run the mirror. Add a label for a canary. EKS Fargate and virtual-kubelet nodes are always excluded.
 nodeSelector:
   kubernetes.io/os: linux
-# -- The taints that do not keep the mirror off a node.
+# -- The taints that the mirror's pods tolerate.
 tolerations:
   - key: CriticalAddonsOnly
     operator: Exists
@@ -241,15 +241,16 @@ tolerations:
     operator: Exists
 # -- Further rules for the nodes that run the mirror.
 affinity: {}
-# -- Labels for every object. The selector labels app.kubernetes.io/name and instance cannot be overridden.
+# -- Labels for every object and pod. The selector labels app.kubernetes.io/name and instance cannot be overridden.
 commonLabels: {}
 # -- Annotations for the DaemonSet.
 daemonsetAnnotations: {}
-# -- Annotations for the mirror's pods.
+# -- Annotations for every pod, including those of the installer and the cleanup. Only the mirror's pods get
+# prometheus.io/scrape, AppArmor profiles and kubectl's default container.
 podAnnotations: {}
-# -- Labels for the mirror's pods.
+# -- Labels for every pod, including those of the installer and the cleanup.
 podLabels: {}
-# -- The security context of the pods.
+# -- The security context of every pod.
 podSecurityContext: {}
 # -- SELinux options for the pods, such as {type: spc_t} where SELinux is enforcing.
 seLinuxOptions: {}
@@ -267,7 +268,7 @@ securityContext:
 livenessProbe:
   # -- Have the kubelet restart a mirror that stops responding.
   enabled: true
-# -- Additional environment variables for the mirror and its startupTaint sidecar. They must not repeat the chart's own.
+# -- Additional environment variables for the mirror and its startupTaint sidecar. They must not repeat the chart's variables.
 extraEnv: []
 # -- Additional init containers, which run before the mirror is added to hosts.toml.
 extraInitContainers: []
@@ -298,7 +299,7 @@ serviceMonitor:
   enabled: false
   # -- How often Prometheus scrapes each mirror.
   interval: 60s
-  # -- The timeout of a scrape. It is cut to the interval, because Prometheus refuses a longer one.
+  # -- The timeout of a scrape. It is capped at the interval, because Prometheus refuses a longer timeout.
   # @default -- `30s`
   scrapeTimeout: ""
   # -- Labels by which your Prometheus selects the ServiceMonitor.
@@ -318,5 +319,5 @@ grafanaDashboard:
   # -- Labels by which Grafana's sidecar finds the ConfigMap.
   labels:
     grafana_dashboard: "1"
-  # -- Annotations for that ConfigMap, such as the dashboard's folder.
+  # -- Annotations for the dashboard's ConfigMap, such as its folder in Grafana.
   annotations: {}

@@ -78,7 +78,7 @@ metadata:
 rules:
   - apiGroups: [apps]
     resources: [daemonsets]
-    resourceNames: ["spegel-gossip"]
+    resourceNames: ["spegel-gossip", "spegel-gossip-cleanup"]
     verbs: [get]
   # To name the nodes that are down.
   - apiGroups: [""]
@@ -86,7 +86,12 @@ rules:
     verbs: [list]
   - apiGroups: [""]
     resources: [events]
-    verbs: [create]
+    verbs: [create, list]
+  # To finish within a full quota. A patch cannot change what a Job runs.
+  - apiGroups: [batch]
+    resources: [jobs]
+    resourceNames: ["spegel-gossip-cleanup-wait"]
+    verbs: [get, patch]
 ---
 # Source: spegel-gossip/templates/cleanup.yaml
 apiVersion: rbac.authorization.k8s.io/v1
@@ -174,9 +179,12 @@ spec:
   template:
     metadata:
       labels:
-        app.kubernetes.io/name: "spegel-gossip-cleanup"
-        app.kubernetes.io/instance: "spegel-gossip"
         app.kubernetes.io/component: node
+        app.kubernetes.io/instance: spegel-gossip
+        app.kubernetes.io/managed-by: Helm
+        app.kubernetes.io/name: spegel-gossip-cleanup
+        app.kubernetes.io/version: 0.14.0
+        helm.sh/chart: spegel-gossip-0.14.0
     spec:
       serviceAccountName: "spegel-gossip-cleanup"
       automountServiceAccountToken: true
@@ -200,6 +208,19 @@ spec:
               value: "true"
             - name: SPEGEL_GOSSIP_CLEANUP_AFTER
               value: "spegel-gossip/spegel-gossip"
+            # If a quota has no room for the last Job's pod, one of these pods does its work.
+            - name: SPEGEL_GOSSIP_CLEANUP_STAND_IN
+              value: "--nodes=spegel-gossip-cleanup.spegel-gossip.svc.cluster.local.:29503 --timeout=120s"
+            - name: SPEGEL_GOSSIP_CLEANUP_LENIENT
+              value: "true"
+            - name: SPEGEL_GOSSIP_CLEANUP_PODS
+              value: "spegel-gossip/app.kubernetes.io/instance=spegel-gossip,app.kubernetes.io/component=node"
+            - name: SPEGEL_GOSSIP_CLEANUP_HOOKS
+              value: "spegel-gossip/spegel-gossip-cleanup/spegel-gossip-cleanup-wait"
+            - name: SPEGEL_GOSSIP_CLEANUP_EVENT_FOR
+              value: "spegel-gossip/spegel-gossip-cleanup"
+            - name: SPEGEL_GOSSIP_CLEANUP_REMEDY
+              value: "echo '!!map {apiVersion: batch/v1,kind: Job,metadata: {generateName: spegel-gossip-cleanup-},spec: {template: {metadata: {labels: {app.kubernetes.io/component: cleanup,app.kubernetes.io/instance: spegel-gossip,app.kubernetes.io/managed-by: Helm,app.kubernetes.io/name: spegel-gossip-cleanup,app.kubernetes.io/version: !!str 0.14.0,helm.sh/chart: spegel-gossip-0.14.0}},spec: {containers: [{args: [cleanup,node,--remove-content,--containerd-address=/run/containerd/containerd.sock,--hosts-dir=/etc/cri/conf.d/hosts,--registry-listen=127.0.0.1:29500,--state-dir=/var/lib/spegel-gossip],image: ghcr.io/spegel-gossip/spegel-gossip:0.14.0,imagePullPolicy: IfNotPresent,name: cleanup,resources: {limits: {memory: !!str 256Mi},requests: {cpu: !!str 100m,memory: !!str 96Mi}},securityContext: {allowPrivilegeEscalation: false,capabilities: {drop: [ALL]},readOnlyRootFilesystem: true,runAsGroup: 0,runAsUser: 0,seccompProfile: {type: RuntimeDefault}},volumeMounts: [{mountPath: /etc/cri/conf.d/hosts,name: hosts},{mountPath: /run/containerd,name: containerd},{mountPath: /host/etc/cri/conf.d,name: containerd-config,readOnly: true},{mountPath: /var/lib/spegel-gossip,name: state}]}],enableServiceLinks: false,nodeName: <node>,restartPolicy: Never,tolerations: [{operator: Exists}],volumes: [{hostPath: {path: /var/lib/spegel-gossip,type: DirectoryOrCreate},name: state},{hostPath: {path: /etc/cri/conf.d/hosts,type: DirectoryOrCreate},name: hosts},{hostPath: {path: /etc/cri/conf.d,type: DirectoryOrCreate},name: containerd-config},{hostPath: {path: /run/containerd,type: DirectoryOrCreate},name: containerd}]}},ttlSecondsAfterFinished: 30}}' | kubectl --namespace=spegel-gossip create -f - -o name | xargs kubectl --namespace=spegel-gossip wait --for=condition=complete --timeout=2m"
             - name: SPEGEL_GOSSIP_CONTAINERD_ADDRESS
               value: "/run/containerd/containerd.sock"
             - name: ADDRESS
@@ -298,9 +319,12 @@ spec:
   template:
     metadata:
       labels:
-        app.kubernetes.io/name: "spegel-gossip-cleanup"
-        app.kubernetes.io/instance: "spegel-gossip"
         app.kubernetes.io/component: pull
+        app.kubernetes.io/instance: spegel-gossip
+        app.kubernetes.io/managed-by: Helm
+        app.kubernetes.io/name: spegel-gossip-cleanup
+        app.kubernetes.io/version: 0.14.0
+        helm.sh/chart: spegel-gossip-0.14.0
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -387,12 +411,18 @@ metadata:
 spec:
   ttlSecondsAfterFinished: 3600
   activeDeadlineSeconds: 240
+  # Only an indexed Job can be completed without a pod, for which a quota may have no room.
+  completionMode: Indexed
+  completions: 1
   template:
     metadata:
       labels:
-        app.kubernetes.io/name: "spegel-gossip-cleanup"
-        app.kubernetes.io/instance: "spegel-gossip"
         app.kubernetes.io/component: wait
+        app.kubernetes.io/instance: spegel-gossip
+        app.kubernetes.io/managed-by: Helm
+        app.kubernetes.io/name: spegel-gossip-cleanup
+        app.kubernetes.io/version: 0.14.0
+        helm.sh/chart: spegel-gossip-0.14.0
     spec:
       serviceAccountName: "spegel-gossip-cleanup"
       automountServiceAccountToken: true
@@ -414,10 +444,12 @@ spec:
               value: "true"
             - name: SPEGEL_GOSSIP_CLEANUP_PODS
               value: "spegel-gossip/app.kubernetes.io/instance=spegel-gossip,app.kubernetes.io/component=node"
+            - name: SPEGEL_GOSSIP_CLEANUP_HOOKS
+              value: "spegel-gossip/spegel-gossip-cleanup/spegel-gossip-cleanup-wait"
             - name: SPEGEL_GOSSIP_CLEANUP_EVENT_FOR
               value: "spegel-gossip/spegel-gossip-cleanup"
             - name: SPEGEL_GOSSIP_CLEANUP_REMEDY
-              value: "echo '!!map {apiVersion: batch/v1,kind: Job,metadata: {generateName: spegel-gossip-cleanup-},spec: {template: {spec: {containers: [{args: [cleanup,node,--remove-content,--containerd-address=/run/containerd/containerd.sock,--hosts-dir=/etc/cri/conf.d/hosts,--registry-listen=127.0.0.1:29500,--state-dir=/var/lib/spegel-gossip],image: ghcr.io/spegel-gossip/spegel-gossip:0.14.0,imagePullPolicy: IfNotPresent,name: cleanup,securityContext: {allowPrivilegeEscalation: false,capabilities: {drop: [ALL]},readOnlyRootFilesystem: true,runAsGroup: 0,runAsUser: 0,seccompProfile: {type: RuntimeDefault}},volumeMounts: [{mountPath: /etc/cri/conf.d/hosts,name: hosts},{mountPath: /run/containerd,name: containerd},{mountPath: /host/etc/cri/conf.d,name: containerd-config,readOnly: true},{mountPath: /var/lib/spegel-gossip,name: state}]}],nodeName: <node>,restartPolicy: Never,tolerations: [{operator: Exists}],volumes: [{hostPath: {path: /var/lib/spegel-gossip,type: DirectoryOrCreate},name: state},{hostPath: {path: /etc/cri/conf.d/hosts,type: DirectoryOrCreate},name: hosts},{hostPath: {path: /etc/cri/conf.d,type: DirectoryOrCreate},name: containerd-config},{hostPath: {path: /run/containerd,type: DirectoryOrCreate},name: containerd}]}},ttlSecondsAfterFinished: 30}}' | kubectl --namespace=spegel-gossip create -f - -o name | xargs kubectl --namespace=spegel-gossip wait --for=condition=complete --timeout=2m"
+              value: "echo '!!map {apiVersion: batch/v1,kind: Job,metadata: {generateName: spegel-gossip-cleanup-},spec: {template: {metadata: {labels: {app.kubernetes.io/component: cleanup,app.kubernetes.io/instance: spegel-gossip,app.kubernetes.io/managed-by: Helm,app.kubernetes.io/name: spegel-gossip-cleanup,app.kubernetes.io/version: !!str 0.14.0,helm.sh/chart: spegel-gossip-0.14.0}},spec: {containers: [{args: [cleanup,node,--remove-content,--containerd-address=/run/containerd/containerd.sock,--hosts-dir=/etc/cri/conf.d/hosts,--registry-listen=127.0.0.1:29500,--state-dir=/var/lib/spegel-gossip],image: ghcr.io/spegel-gossip/spegel-gossip:0.14.0,imagePullPolicy: IfNotPresent,name: cleanup,resources: {limits: {memory: !!str 256Mi},requests: {cpu: !!str 100m,memory: !!str 96Mi}},securityContext: {allowPrivilegeEscalation: false,capabilities: {drop: [ALL]},readOnlyRootFilesystem: true,runAsGroup: 0,runAsUser: 0,seccompProfile: {type: RuntimeDefault}},volumeMounts: [{mountPath: /etc/cri/conf.d/hosts,name: hosts},{mountPath: /run/containerd,name: containerd},{mountPath: /host/etc/cri/conf.d,name: containerd-config,readOnly: true},{mountPath: /var/lib/spegel-gossip,name: state}]}],enableServiceLinks: false,nodeName: <node>,restartPolicy: Never,tolerations: [{operator: Exists}],volumes: [{hostPath: {path: /var/lib/spegel-gossip,type: DirectoryOrCreate},name: state},{hostPath: {path: /etc/cri/conf.d/hosts,type: DirectoryOrCreate},name: hosts},{hostPath: {path: /etc/cri/conf.d,type: DirectoryOrCreate},name: containerd-config},{hostPath: {path: /run/containerd,type: DirectoryOrCreate},name: containerd}]}},ttlSecondsAfterFinished: 30}}' | kubectl --namespace=spegel-gossip create -f - -o name | xargs kubectl --namespace=spegel-gossip wait --for=condition=complete --timeout=2m"
           resources:
             limits:
               memory: 256Mi

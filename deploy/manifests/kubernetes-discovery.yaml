@@ -227,6 +227,9 @@ spec:
               value: "/run/containerd/containerd.sock"
             - name: SPEGEL_GOSSIP_MIRROR_ADDRESS
               value: 127.0.0.1:29500
+            # Remedies then name the chart's values.
+            - name: SPEGEL_GOSSIP_FROM_CHART
+              value: "true"
             # For `kubectl port-forward`.
             - name: SPEGEL_GOSSIP_STATUS_LOOPBACK
               value: "true"

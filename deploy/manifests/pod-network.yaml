@@ -242,6 +242,9 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: status.hostIP
+            # Remedies then name the chart's values.
+            - name: SPEGEL_GOSSIP_FROM_CHART
+              value: "true"
             # For `kubectl port-forward`.
             - name: SPEGEL_GOSSIP_STATUS_LOOPBACK
               value: "true"

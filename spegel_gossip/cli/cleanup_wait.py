@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
+from typing import TYPE_CHECKING
 
 import click
 
 from spegel_gossip.cli.output import Duration, print_line
 from spegel_gossip.config.values import SeedAddress, named
 from spegel_gossip.errors import ConfigError, SpegelGossipError
+from spegel_gossip.kube.cleanup_quota import RefusedPods, wait_for_turn
 from spegel_gossip.kube.cleanup_wait import (
     NotCleanedError,
     is_listening,
@@ -18,8 +22,22 @@ from spegel_gossip.kube.cleanup_wait import (
     wait_for_nodes,
 )
 from spegel_gossip.kube.output import PrintLine
+from spegel_gossip.util.cluster_domain import in_cluster_domain
+
+if TYPE_CHECKING:
+    from spegel_gossip.kube.cleanup_hooks import CleanupHooks
+    from spegel_gossip.kube.cleanup_pods import CleanupPod
 
 NODE_PLACEHOLDER = "<node>"
+
+stand_in_option = click.option("--stand-in", envvar="SPEGEL_GOSSIP_CLEANUP_STAND_IN", hidden=True)
+"""For `cleanup node`: the options with which the Job runs `cleanup wait`."""
+
+
+def begin_stand_in(options: str, own_address: str) -> None:
+    """Run `cleanup wait` in this node's pod if the Job gets no pod (`kube/cleanup_quota.py`)."""
+    arguments = [*options.split(), f"--stand-in-at={own_address}"]
+    threading.Thread(target=partial(cleanup_wait.main, arguments, standalone_mode=False), daemon=True).start()
 
 
 @click.command("wait")
@@ -64,8 +82,23 @@ NODE_PLACEHOLDER = "<node>"
     envvar="SPEGEL_GOSSIP_CLEANUP_EVENT_FOR",
     help="Also record the result as an Event about this Job. Needs a ServiceAccount that may create events.",
 )
+@click.option(
+    "--hooks",
+    metavar="NAMESPACE/DAEMONSET/JOB",
+    envvar="SPEGEL_GOSSIP_CLEANUP_HOOKS",
+    help="The cleanup's DaemonSet and this Job, to report refused pods and to finish within a full quota.",
+)
+@click.option("--stand-in-at", hidden=True)
 def cleanup_wait(
-    *, nodes: str, timeout: float, lenient: bool, pods: str | None, remedy: str, event_for: str | None
+    *,
+    nodes: str,
+    timeout: float,
+    lenient: bool,
+    pods: str | None,
+    remedy: str,
+    event_for: str | None,
+    hooks: str | None,
+    stand_in_at: str | None,
 ) -> None:
     """Wait until `cleanup node` has finished on every node that a DNS name resolves to."""
     service = named("--nodes", SeedAddress.parse, nodes)
@@ -80,9 +113,22 @@ def cleanup_wait(
         (warnings if err else results).append(text)
 
     list_pods = partial(list_pods_or_warn, *named("--pods", _parse_pods, pods), report) if pods else list
-    resolve, is_cleaned = partial(resolve_pods, service.host), partial(is_listening, port=service.port)
+    resolve = partial(resolve_pods, in_cluster_domain(service.host))
+    is_cleaned = partial(is_listening, port=service.port)
+    names = named("--hooks", _parse_hooks, hooks) if hooks else ()
+    if names and stand_in_at:
+        wait_for_turn(stand_in_at, resolve, is_cleaned, lambda: _connect(names).needs_stand_in())
+        _make_room(names)
     try:
-        wait_for_nodes(resolve, is_cleaned, timeout, report, list_pods=list_pods)
+        wait_for_nodes(
+            resolve,
+            is_cleaned,
+            timeout,
+            report,
+            list_pods=list_pods,
+            find_refused=partial(_find_refused, names),
+            make_room=partial(_make_room, names),
+        )
     except NotCleanedError as exc:
         if not lenient:
             _record(job, results, [*warnings, str(exc)])
@@ -91,6 +137,30 @@ def cleanup_wait(
         if exc.nodes:
             _report_remedy(exc.nodes, remedy, report)
     _record(job, results, warnings)
+    if names and stand_in_at:
+        _connect(names).complete_job()
+
+
+def _connect(names: Sequence[str]) -> CleanupHooks:
+    # Imported here because the Kubernetes client is slow to import.
+    from spegel_gossip.kube.cleanup_hooks import CleanupHooks
+
+    return CleanupHooks(*names)
+
+
+def _find_refused(names: Sequence[str], pods: Sequence[CleanupPod]) -> RefusedPods | None:
+    if names:
+        # The listing of the pods has already warned if the API server is unreachable.
+        with suppress(SpegelGossipError):
+            return _connect(names).refused_pods(len(pods))
+    return None
+
+
+def _make_room(names: Sequence[str]) -> None:
+    try:
+        _connect(names).remove_job_pod()
+    except SpegelGossipError as exc:
+        print_line(f"warning: cannot free the Job's share of the quota: {exc}", err=True)
 
 
 def _report_remedy(nodes: Sequence[str], remedy: str, report: PrintLine) -> None:
@@ -112,6 +182,13 @@ def _record(job: tuple[str, str] | None, results: Sequence[str], warnings: Seque
         record_result(*job, "\n".join([*warnings, *results]), is_warning=bool(warnings))
     except SpegelGossipError as exc:
         print_line(f"warning: the result is only in this log, and not in an Event: {exc}", err=True)
+
+
+def _parse_hooks(text: str) -> Sequence[str]:
+    match text.split("/"):
+        case [_, _, _] as names if all(names):
+            return names
+    raise ConfigError(f"{text!r} is not NAMESPACE/DAEMONSET/JOB: give all three names")
 
 
 def _parse_namespaced(form: str, example: str, text: str) -> tuple[str, str]:

@@ -12,5 +12,8 @@ taint_policy   what that pod does under chart 0.9.0, which has no lease
 daemonset      holds the uninstall hook back until the mirror's DaemonSet is gone
 cleanup_wait   waits until the uninstall hook has finished on every node
 cleanup_pods   lists that hook's pods
+cleanup_quota  lets that hook finish within a full quota
+cleanup_hooks  reads and scales that hook's DaemonSet and Job
+cleanup_event  records that hook's result
 output         how these modules write to their pod's log
 """

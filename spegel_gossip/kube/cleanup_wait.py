@@ -17,7 +17,9 @@ from itertools import compress
 from typing import TYPE_CHECKING
 
 from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.kube.cleanup_quota import RefusedPods
 from spegel_gossip.kube.output import PrintLine
+from spegel_gossip.util.findings import format_count
 
 if TYPE_CHECKING:
     from spegel_gossip.kube.cleanup_pods import CleanupPod
@@ -32,6 +34,8 @@ ROUND_INTERVAL = 2.0
 CONNECT_TIMEOUT = 1.0
 MAX_CONNECTIONS = 128
 MAX_NAMED_NODES = 10
+
+_UNRESOLVED = "the name in --nodes does not resolve; in the chart, clusterDomain sets its domain"
 
 
 class NotCleanedError(SpegelGossipError):
@@ -49,11 +53,15 @@ def wait_for_nodes(
     report: PrintLine,
     *,
     list_pods: Callable[[], Sequence[CleanupPod]] = list,
+    find_refused: Callable[[Sequence[CleanupPod]], RefusedPods | None] = lambda _pods: None,
+    make_room: Callable[[], None] = lambda: None,
 ) -> set[str]:
     """Wait until every node that is up has been cleaned, and return the addresses of the cleaned nodes.
 
+    `make_room` gives up this pod, so that a quota admits the last node's pod (`cleanup_quota.py`).
+
     Raises:
-        NotCleanedError: a node is down, or cleanup did not finish within `timeout` seconds.
+        NotCleanedError: a node is down or has no pod, or cleanup did not finish within `timeout` seconds.
     """
     deadline = time.monotonic() + timeout
     cleaned: set[str] = set()
@@ -71,17 +79,23 @@ def wait_for_nodes(
             is_quiet = quiet_rounds == QUIET_ROUNDS
             is_late = not quiet_rounds and time.monotonic() > deadline
             if is_quiet or is_late:
-                unfinished = [pod for pod in list_pods() if pod.addresses.isdisjoint(cleaned)]
-                # DNS does not list a pod that is still pulling its image.
-                if time.monotonic() > deadline or not any(pod.is_started for pod in unfinished):
+                pods = list_pods()
+                unfinished = [pod for pod in pods if pod.addresses.isdisjoint(cleaned)]
+                # If the API server is unreachable, a second request would only delay the uninstall.
+                refused = find_refused(pods) if pods or is_late else None
+                # DNS does not list a pod that is still pulling its image. A refused pod may get the quota of
+                # a mirror that is still stopping.
+                if time.monotonic() > deadline or not (refused or any(pod.is_started for pod in unfinished)):
                     break
+                if refused and refused.would_fit_without_job:
+                    make_room()
                 quiet_rounds = 0
             time.sleep(ROUND_INTERVAL)  # noqa: TID251 - this command has no event loop
     report(f"{len(cleaned)} nodes are cleaned")
-    if names := sorted(pod.node for pod in unfinished):
-        raise NotCleanedError(
-            f"not cleaned, so hosts.toml may still name the mirror: {', '.join(names)}", names
-        )
+    if not (cleaned or listed) and any(pod.addresses for pod in unfinished):
+        report(f"warning: the nodes below may be clean, but could not be asked: {_UNRESOLVED}", err=True)
+    if unfinished or refused:
+        raise _not_cleaned(sorted(pod.node for pod in unfinished), refused)
     if not is_quiet:
         raise NotCleanedError(
             f"clean-up is incomplete after {timeout:g} s ({_describe_delay(listed, cleaned)}): "
@@ -90,10 +104,20 @@ def wait_for_nodes(
     return cleaned
 
 
+def _not_cleaned(names: Sequence[str], refused: RefusedPods | None) -> NotCleanedError:
+    nodes = list(names)
+    if refused:
+        nodes.append(
+            f"{format_count(refused.count, 'node')} whose cleanup pod was refused ({refused.reason}); "
+            "change that quota or policy, install the chart again, and then uninstall it"
+        )
+    return NotCleanedError(f"not cleaned, so hosts.toml may still name the mirror: {', '.join(nodes)}", names)
+
+
 def _describe_delay(listed: set[str], cleaned: set[str]) -> str:
     if pending := sorted(listed - cleaned):
         return f"{len(pending)} pending, including {', '.join(pending[:MAX_NAMED_NODES])}"
-    return "cleanup pods are still starting" if listed else "the name in --nodes does not resolve"
+    return "cleanup pods are still starting" if listed else _UNRESOLVED
 
 
 def list_pods_or_warn(namespace: str, selector: str, report: PrintLine) -> list[CleanupPod]:

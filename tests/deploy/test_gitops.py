@@ -35,16 +35,17 @@ def awaited(objects):
     ("plain", "create", "account"),
     [(True, "true", CLEANUP), (True, "false", "mine"), (False, "true", CLEANUP), (False, "false", "default")],
 )
-def test_an_applied_cleanup_awaits_the_daemonset_and_may_read_only_that_and_pods(
+def test_an_applied_cleanup_awaits_the_daemonset_and_has_only_the_rights_that_it_needs(
     render, plain, create, account
 ):
     objects = render(f"--set=serviceAccount.create={create},serviceAccount.name=mine", plain=plain)
 
     assert awaited(objects) == "images/mirror-spegel-gossip"
-    daemonset, pods, events = named(objects, "Role", CLEANUP)["rules"]
-    assert (daemonset["resourceNames"], daemonset["verbs"]) == (["mirror-spegel-gossip"], ["get"])
+    daemonset, pods, events, job = named(objects, "Role", CLEANUP)["rules"]
+    assert (daemonset["resourceNames"], daemonset["verbs"]) == (["mirror-spegel-gossip", CLEANUP], ["get"])
     assert (pods["resources"], pods["verbs"]) == (["pods"], ["list"])
-    assert (events["resources"], events["verbs"]) == (["events"], ["create"])
+    assert (events["resources"], events["verbs"]) == (["events"], ["create", "list"])
+    assert set(job["resourceNames"]) < set(jobs(objects))
     (subject,) = named(objects, "RoleBinding", CLEANUP)["subjects"]
     assert subject["name"] == cleanup_pod(objects)["serviceAccountName"] == account
     for resource in objects:
@@ -67,7 +68,7 @@ def test_a_plain_render_never_changes_an_immutable_object(render, name):
 
     assert first == same
     assert len(jobs(first) | jobs(changed)) == 4
-    assert max(map(len, jobs(first))) <= 63
+    assert max(map(len, jobs(first))) <= 63 - len("-0")
     assert "Pod" not in {one["kind"] for one in first}
 
 

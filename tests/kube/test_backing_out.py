@@ -61,7 +61,8 @@ def test_a_canary_is_widened_and_narrowed(cluster, release, request):
     wait_changed(release, second, third)
     cluster.kubectl("label", "node", second.name, "canary-")
     wait_changed(release, third)
-    cluster.shell(code_block("docs/tasks/uninstall.md", "whileInstalled").replace("=NODE", f"={second.name}"))
+    steps = (code_block("docs/tasks/uninstall.md", text) for text in ("whileInstalled", "| kubectl delete"))
+    cluster.shell("".join(steps).replace("=NODE", f"={second.name}"))
     assert [bool(list(one.machine.path(STATE_DIR).iterdir())) for one in (second, third)] == [False, True]
     install(cluster, "--set nodeSelector.canary=null")
     wait_changed(release, first, second, third)

@@ -160,6 +160,9 @@ UDP{{ if eq (int .Values.service.router.port) 29501 }} TCP{{ end }}
   value: {{ int . }}s
 {{- end }}
 {{- end }}
+# Remedies then name the chart's values.
+- name: SPEGEL_GOSSIP_FROM_CHART
+  value: "true"
 # For `kubectl port-forward`.
 - name: SPEGEL_GOSSIP_STATUS_LOOPBACK
   value: "true"

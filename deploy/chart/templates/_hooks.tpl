@@ -24,12 +24,24 @@ annotations:
 {{- include "spegel-gossip.labels" (list . $fixed dict) }}
 {{- end }}
 
+{{/* The labels and annotations of a pod of the uninstall. Takes (list ROOT COMPONENT). */}}
+{{- define "spegel-gossip.cleanupPodMetadata" -}}
+{{- $own := include "spegel-gossip.cleanupLabels" (first .) | fromYaml | merge (dict "app.kubernetes.io/component" (last .)) }}
+{{- include "spegel-gossip.podMetadata" (list (first .) $own dict) }}
+{{- end }}
+
+{{/*
+`kubectl apply` cannot change a Job, so a changed one gets a new name, and the former one expires.
+The name leaves room for the index in its pod's host name. Takes the same dict as cleanupJob.
+*/}}
+{{- define "spegel-gossip.cleanupJobName" -}}
+{{- $name := printf "%s-cleanup-%s" (include "spegel-gossip.fullname" .root | replace "." "-") .name }}
+{{- printf "%s-%s" (trunc 52 $name) (include "spegel-gossip.cleanupJobSpec" . | sha256sum | trunc 8) }}
+{{- end }}
+
 {{/* A Job of the uninstall hook. Takes a dict of root, name, weight, deadline and args. */}}
 {{- define "spegel-gossip.cleanupJob" }}
-{{- $spec := include "spegel-gossip.cleanupJobSpec" . }}
-{{- $name := printf "%s-cleanup-%s" (include "spegel-gossip.fullname" .root) .name }}
-{{- /* `kubectl apply` cannot change a Job, so a changed one gets a new name, and the former one expires. */}}
-{{- $name = printf "%s-%s" (trunc 54 $name) (sha256sum $spec | trunc 8) }}
+{{- $name := include "spegel-gossip.cleanupJobName" . }}
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -44,30 +56,29 @@ metadata:
     {{- /* Do not add helm.sh/hook-output-log-policy: Flux's helm-controller panics on it, and reruns the hooks for ever. */}}
 spec:
   ttlSecondsAfterFinished: 3600
-  {{- $spec | nindent 2 }}
+  {{- include "spegel-gossip.cleanupJobSpec" . | replace "<job>" $name | nindent 2 }}
 {{- end }}
 
 {{- define "spegel-gossip.cleanupJobSpec" -}}
 activeDeadlineSeconds: {{ .deadline }}
+{{- if eq .name "wait" }}
+# Only an indexed Job can be completed without a pod, for which a quota may have no room.
+completionMode: Indexed
+completions: 1
+{{- end }}
 template:
   metadata:
-    labels:
-      {{- include "spegel-gossip.cleanupLabels" .root | nindent 6 }}
-      app.kubernetes.io/component: {{ .name }}
+    {{- include "spegel-gossip.cleanupPodMetadata" (list .root .name) | nindent 4 }}
   spec:
     {{- $listsPods := and (eq .name "wait") (not .root.Values.cleanup.whileInstalled) }}
     {{- if $listsPods }}
     serviceAccountName: {{ include "spegel-gossip.cleanupAccount" .root | quote }}
     {{- end }}
     automountServiceAccountToken: {{ $listsPods }}
-    enableServiceLinks: false
+    {{- include "spegel-gossip.podSpec" .root | nindent 4 }}
     restartPolicy: Never
     # Otherwise a deleted pod stays on a node that is down, and its Job never ends.
     terminationGracePeriodSeconds: 0
-    {{- with .root.Values.imagePullSecrets }}
-    imagePullSecrets:
-      {{- toYaml . | nindent 6 }}
-    {{- end }}
     containers:
       - name: {{ .name }}
         image: {{ include "spegel-gossip.image" .root | quote }}
@@ -76,22 +87,32 @@ template:
           {{- toYaml .args | nindent 10 }}
         {{- if eq .name "wait" }}
         env:
-          - name: SPEGEL_GOSSIP_CLEANUP_LENIENT
-            value: "true"
-        {{- end }}
-        {{- if $listsPods }}
-          - name: SPEGEL_GOSSIP_CLEANUP_PODS
-            value: {{ printf "%s/app.kubernetes.io/instance=%s,app.kubernetes.io/component=node" (include "spegel-gossip.namespace" .root) .root.Release.Name | quote }}
-          - name: SPEGEL_GOSSIP_CLEANUP_EVENT_FOR
-            value: {{ printf "%s/%s-cleanup" (include "spegel-gossip.namespace" .root) (include "spegel-gossip.fullname" .root) | quote }}
-          - name: SPEGEL_GOSSIP_CLEANUP_REMEDY
-            value: {{ include "spegel-gossip.cleanupCommand" .root | quote }}
+          {{- include "spegel-gossip.cleanupWaitEnv" (list .root "<job>") | nindent 10 }}
         {{- end }}
         resources:
           {{- toYaml .root.Values.resources | nindent 10 }}
         securityContext:
           {{- include "spegel-gossip.nonRootSecurityContext" .root | nindent 10 }}
     {{- include "spegel-gossip.cleanupJobPlacement" .root | nindent 4 }}
+{{- end }}
+
+{{/* The environment of `cleanup wait`. Takes (list ROOT JOB_NAME). */}}
+{{- define "spegel-gossip.cleanupWaitEnv" -}}
+{{- $root := first . }}
+{{- $namespace := include "spegel-gossip.namespace" $root }}
+{{- $cleanup := printf "%s/%s-cleanup" $namespace (include "spegel-gossip.fullname" $root) -}}
+- name: SPEGEL_GOSSIP_CLEANUP_LENIENT
+  value: "true"
+{{- if not $root.Values.cleanup.whileInstalled }}
+- name: SPEGEL_GOSSIP_CLEANUP_PODS
+  value: {{ printf "%s/app.kubernetes.io/instance=%s,app.kubernetes.io/component=node" $namespace $root.Release.Name | quote }}
+- name: SPEGEL_GOSSIP_CLEANUP_HOOKS
+  value: {{ printf "%s/%s" $cleanup (last .) | quote }}
+- name: SPEGEL_GOSSIP_CLEANUP_EVENT_FOR
+  value: {{ $cleanup | quote }}
+- name: SPEGEL_GOSSIP_CLEANUP_REMEDY
+  value: {{ include "spegel-gossip.cleanupCommand" $root | quote }}
+{{- end }}
 {{- end }}
 
 {{/* Real hooks cannot rely on the user's ServiceAccount, which an umbrella chart has deleted by then. */}}
@@ -134,9 +155,29 @@ template:
 {{- end }}
 
 {{/*
-The command that cleans the node <node> after the uninstall, when neither the release nor its values are left.
-The Job is written as YAML without double quotes, which a log of events would escape.
+A value as one line of YAML without quotes or backslashes, which a log of events would escape and a shell would interpret.
+A tag keeps a string such as `false` or `100` a string, and a string with special characters is written in base64.
 */}}
+{{- define "spegel-gossip.unquotedYaml" -}}
+{{- $items := list }}
+{{- if kindIs "map" . }}
+{{- range $key, $value := . }}
+{{- if not (kindIs "invalid" $value) }}
+{{- $items = append $items (printf "%s: %s" (include "spegel-gossip.unquotedYaml" $key) (include "spegel-gossip.unquotedYaml" $value)) }}
+{{- end }}
+{{- end }}
+{{- printf "{%s}" (join "," $items) }}
+{{- else if kindIs "slice" . }}
+{{- range . }}{{ $items = append $items (include "spegel-gossip.unquotedYaml" .) }}{{ end }}
+{{- printf "[%s]" (join "," $items) }}
+{{- else if not (kindIs "string" .) }}{{ toJson . }}
+{{- else if regexMatch `^(?i:|y|n|yes|no|on|off|true|false|null|\d([\w./:@-]*\w)?)$` . }}{{ print "!!str " . }}
+{{- else if regexMatch `^([A-Za-z/<]|--\w)([\w./:@=-]*[\w/>-])?$` . }}{{ . }}
+{{- else }}!!binary {{ b64enc . }}
+{{- end }}
+{{- end }}
+
+{{/* The command that cleans the node <node> after the uninstall, when neither the release nor its values are left. */}}
 {{- define "spegel-gossip.cleanupCommand" -}}
 {{- $settings := .Values.spegelGossip }}
 {{- $args := list "cleanup" "node" "--remove-content" (print "--containerd-address=" $settings.containerdSock) }}
@@ -146,15 +187,16 @@ The Job is written as YAML without double quotes, which a log of events would es
 {{- if not (contains "$(ADDRESS)" .) }}{{ $args = append $args . }}{{ end }}
 {{- end }}
 {{- $container := dict "name" "cleanup" "image" (include "spegel-gossip.image" .) "imagePullPolicy" .Values.image.pullPolicy
-  "args" $args "securityContext" (include "spegel-gossip.securityContext" . | fromYaml)
+  "args" $args "resources" .Values.resources "securityContext" (include "spegel-gossip.securityContext" . | fromYaml)
   "volumeMounts" (include "spegel-gossip.cleanupMounts" . | fromYamlArray) }}
 {{- $pod := dict "nodeName" "<node>" "restartPolicy" "Never" "tolerations" (list (dict "operator" "Exists"))
   "containers" (list $container) "volumes" (include "spegel-gossip.cleanupVolumes" . | fromYamlArray) }}
-{{- with .Values.imagePullSecrets }}{{ $_ := set $pod "imagePullSecrets" . }}{{ end }}
+{{- $pod = merge (include "spegel-gossip.podSpec" . | fromYaml) $pod }}
+{{- $metadata := include "spegel-gossip.cleanupPodMetadata" (list . "cleanup") | fromYaml }}
 {{- $job := dict "apiVersion" "batch/v1" "kind" "Job"
   "metadata" (dict "generateName" (printf "%s-cleanup-" (include "spegel-gossip.fullname" . | trunc 48)))
-  "spec" (dict "ttlSecondsAfterFinished" 30 "template" (dict "spec" $pod)) }}
-{{- $yaml := regexReplaceAll `"([A-Za-z/<-][\w./:@=>-]*)"` (toRawJson $job | replace `":` `": `) "${1}" | replace "'" `'"'"'` }}
+  "spec" (dict "ttlSecondsAfterFinished" 30 "template" (dict "metadata" $metadata "spec" $pod)) }}
+{{- $yaml := include "spegel-gossip.unquotedYaml" $job }}
 {{- $kubectl := print "kubectl --namespace=" (include "spegel-gossip.namespace" .) }}
 {{- /* Without the tag, kubectl would take the text for JSON. */}}
 {{- printf "echo '!!map %s' | %s create -f - -o name | xargs %s wait --for=condition=complete --timeout=2m" $yaml $kubectl $kubectl }}

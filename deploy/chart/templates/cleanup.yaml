@@ -10,7 +10,9 @@
 {{- /* Kubernetes takes up to a minute to notice that a pod's node is down, and then starts the pod on another. */}}
 {{- $pullTimeout := 120 }}
 {{- $nodes := printf "--nodes=%s.%s.svc.%s:%v" $name $namespace .Values.clusterDomain .Values.service.cleanup.port }}
-{{- $wait := list "cleanup" "wait" $nodes (printf "--timeout=%ds" $timeout) }}
+{{- $waitOptions := list $nodes (printf "--timeout=%ds" $timeout) }}
+{{- $wait := dict "root" . "name" "wait" "weight" 1 "deadline" (add $timeout $pullTimeout) "args" (concat (list "cleanup" "wait") $waitOptions) }}
+{{- $waitName := include "spegel-gossip.cleanupJobName" $wait }}
 # When a hook fails, Helm can leave the hooks before it behind. So the only hook that is meant to fail comes first: it
 # checks that the image can be pulled. The last one reports unfinished nodes in its log and in an Event, and succeeds.
 {{- include "spegel-gossip.cleanupJob" (dict "root" . "name" "pull" "weight" -2 "deadline" $pullTimeout "args" (list "--version")) }}
@@ -67,7 +69,7 @@ metadata:
 rules:
   - apiGroups: [apps]
     resources: [daemonsets]
-    resourceNames: [{{ include "spegel-gossip.fullname" . | quote }}]
+    resourceNames: [{{ include "spegel-gossip.fullname" . | quote }}, {{ $name | quote }}]
     verbs: [get]
   # To name the nodes that are down.
   - apiGroups: [""]
@@ -75,7 +77,12 @@ rules:
     verbs: [list]
   - apiGroups: [""]
     resources: [events]
-    verbs: [create]
+    verbs: [create, list]
+  # To finish within a full quota. A patch cannot change what a Job runs.
+  - apiGroups: [batch]
+    resources: [jobs]
+    resourceNames: [{{ $waitName | quote }}]
+    verbs: [get, patch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -122,24 +129,18 @@ spec:
       app.kubernetes.io/component: node
   template:
     metadata:
-      labels:
-        {{- include "spegel-gossip.cleanupLabels" . | nindent 8 }}
-        app.kubernetes.io/component: node
+      {{- include "spegel-gossip.cleanupPodMetadata" (list . "node") | nindent 6 }}
     spec:
       {{- if $awaitsDeletion }}
       serviceAccountName: {{ $account | quote }}
       {{- end }}
       automountServiceAccountToken: {{ not (empty $awaitsDeletion) }}
-      enableServiceLinks: false
+      {{- include "spegel-gossip.podSpec" . | nindent 6 }}
       {{- /* Do not preempt workloads on a node where no mirror has just made room. */}}
       {{- if include "spegel-gossip.mirrorCoversCleanup" . }}
       priorityClassName: {{ .Values.priorityClassName | quote }}
       {{- end }}
       terminationGracePeriodSeconds: 5
-      {{- with .Values.imagePullSecrets }}
-      imagePullSecrets:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
       {{- with $undo.initContainers }}
       initContainers:
         {{- toYaml . | nindent 8 }}
@@ -171,6 +172,10 @@ spec:
                   key: daemonset
                   optional: true
               {{- end }}
+            # If a quota has no room for the last Job's pod, one of these pods does its work.
+            - name: SPEGEL_GOSSIP_CLEANUP_STAND_IN
+              value: {{ join " " $waitOptions | quote }}
+            {{- include "spegel-gossip.cleanupWaitEnv" (list . $waitName) | nindent 12 }}
             {{- end }}
             - name: SPEGEL_GOSSIP_CONTAINERD_ADDRESS
               value: {{ .Values.spegelGossip.containerdSock | quote }}
@@ -196,5 +201,5 @@ spec:
       {{- $selector := include "spegel-gossip.cleanupNodeSelector" . | fromYaml }}
       {{- include "spegel-gossip.placement" (dict "nodeSelector" $selector "tolerations" (list (dict "operator" "Exists"))) | nindent 6 }}
 ---
-{{- include "spegel-gossip.cleanupJob" (dict "root" . "name" "wait" "weight" 1 "deadline" (add $timeout $pullTimeout) "args" $wait) }}
+{{- include "spegel-gossip.cleanupJob" $wait }}
 {{- end }}

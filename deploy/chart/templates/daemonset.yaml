@@ -47,17 +47,9 @@ spec:
       {{- end }}
       serviceAccountName: {{ include "spegel-gossip.serviceAccountName" . | quote }}
       automountServiceAccountToken: {{ include "spegel-gossip.usesApiServer" . | empty | not }}
-      enableServiceLinks: false
+      {{- include "spegel-gossip.podSpec" . | nindent 6 }}
       priorityClassName: {{ .Values.priorityClassName | quote }}
       terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
-      {{- with .Values.podSecurityContext }}
-      securityContext:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.imagePullSecrets }}
-      imagePullSecrets:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
       {{- if or $links .Values.extraInitContainers $undo.initContainers }}
       initContainers:
         {{- with $undo.initContainers }}

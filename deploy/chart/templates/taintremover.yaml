@@ -92,21 +92,14 @@ spec:
       {{- toYaml $selector | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- toYaml $selector | nindent 8 }}
-      annotations:
-        cluster-autoscaler.kubernetes.io/safe-to-evict: "true"
+      {{- include "spegel-gossip.podMetadata" (list . $selector (dict "cluster-autoscaler.kubernetes.io/safe-to-evict" "true")) | nindent 6 }}
     spec:
       # As with the mirror, so that it needs no network plugin, and has the same route to the API server.
       hostNetwork: {{ .Values.hostNetwork }}
       serviceAccountName: {{ $name | quote }}
-      enableServiceLinks: false
+      {{- include "spegel-gossip.podSpec" . | nindent 6 }}
       # It usually needs 5 s, but hundreds of nodes may be joining. A namespace's deletion can wait for half of this.
       terminationGracePeriodSeconds: 60
-      {{- with .Values.imagePullSecrets }}
-      imagePullSecrets:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
       containers:
         - name: remover
           image: {{ include "spegel-gossip.image" . | quote }}

@@ -10,20 +10,13 @@ kind: Pod
 metadata:
   name: {{ printf "%s-test" (include "spegel-gossip.fullname" .) | quote }}
   namespace: {{ include "spegel-gossip.namespace" . | quote }}
-  labels:
-    {{- include "spegel-gossip.labels" (list . $labels dict) | nindent 4 }}
-  annotations:
-    helm.sh/hook: test
-    # `helm test --logs` needs the pod after it has finished.
-    helm.sh/hook-delete-policy: before-hook-creation
+  {{- /* `helm test --logs` needs the pod after it has finished. */}}
+  {{- $hook := dict "helm.sh/hook" "test" "helm.sh/hook-delete-policy" "before-hook-creation" }}
+  {{- include "spegel-gossip.podMetadata" (list . $labels $hook) | nindent 2 }}
 spec:
   restartPolicy: Never
   automountServiceAccountToken: false
-  enableServiceLinks: false
-  {{- with .Values.imagePullSecrets }}
-  imagePullSecrets:
-    {{- toYaml . | nindent 4 }}
-  {{- end }}
+  {{- include "spegel-gossip.podSpec" . | nindent 2 }}
   containers:
     - name: doctor
       image: {{ include "spegel-gossip.image" . | quote }}

@@ -1,0 +1,65 @@
+"""The uninstall in a namespace whose quota is full. tests/kube/test_company_cluster.py has a real quota."""
+
+import pytest
+
+from fakes.virtual_time import SleepingTime
+from spegel_gossip.cli.output import print_line
+from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.kube import cleanup_quota, cleanup_wait
+from spegel_gossip.kube.cleanup_pods import CleanupPod
+from spegel_gossip.kube.cleanup_quota import RefusedPods, wait_for_turn
+
+QUOTA = "exceeded quota: team"
+
+
+@pytest.fixture(autouse=True)
+def _virtual_rounds(monkeypatch):
+    for module in (cleanup_quota, cleanup_wait):
+        monkeypatch.setattr(module, "time", SleepingTime())
+
+
+def wait(*, nodes, reason):
+    """Only the node `a` has a pod, until the Job makes room for that of `b`."""
+    admitted = {"a"}
+    return cleanup_wait.wait_for_nodes(
+        lambda: admitted,
+        bool,
+        60,
+        print_line,
+        list_pods=lambda: [CleanupPod(one, frozenset([one]), is_started=True) for one in admitted],
+        find_refused=lambda pods: RefusedPods(nodes - len(pods), reason) if nodes > len(pods) else None,
+        make_room=lambda: admitted.add("b"),
+    )
+
+
+def test_the_job_makes_room_for_the_last_node():
+    assert wait(nodes=2, reason=QUOTA) == {"a", "b"}
+
+
+@pytest.mark.parametrize(("nodes", "reason"), [(3, QUOTA), (2, "the label team is required")])
+def test_a_refusal_that_the_job_cannot_end_is_reported(nodes, reason):
+    with pytest.raises(cleanup_wait.NotCleanedError, match=f"{nodes - 1} node.*{reason}"):
+        wait(nodes=nodes, reason=reason)
+
+
+def test_only_the_first_cleaned_pod_asks_whether_to_stand_in_and_it_outlasts_errors():
+    listings = [["c", "b"], [], *[["d", "c", "a"]] * 3]
+    answers = [None, False, True]
+
+    def needs_stand_in():
+        if (answer := answers.pop(0)) is None:
+            raise SpegelGossipError("no response")
+        return answer
+
+    wait_for_turn("c", lambda: listings.pop(0), "a".__ne__, needs_stand_in)
+
+    assert listings == answers == []
+
+
+def test_nodes_that_dns_does_not_list_are_not_simply_called_unclean(capsys):
+    pods = [CleanupPod("n1", frozenset(["a"]), is_started=True)]
+
+    with pytest.raises(cleanup_wait.NotCleanedError):
+        cleanup_wait.wait_for_nodes(list, bool, 60, print_line, list_pods=lambda: pods)
+
+    assert "clusterDomain" in capsys.readouterr().err
