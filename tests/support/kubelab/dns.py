@@ -65,8 +65,8 @@ class ClusterDns(_CoreDns):
         super().__init__(program, namespace, directory)
         self._upstream = upstream
 
-    def start(self, kubeconfig: str) -> None:
+    def start(self, kubeconfig: str, *, domain: str = "cluster.local") -> None:
         admin = self._directory / "dns.conf"
         admin.write_text(kubeconfig)
-        zone = f"kubernetes cluster.local in-addr.arpa {{\nkubeconfig {admin}\nttl 1\n}}"
+        zone = f"kubernetes {domain} in-addr.arpa {{\nkubeconfig {admin}\nttl 1\n}}"
         self._serve(f"{zone}\nforward . {self._upstream.address}")
