@@ -13,6 +13,7 @@ keyring      generates and rotates cluster keys
 hosts        edits containerd's hosts.toml
 cleanup      the chart's uninstall hook
 cleanup_wait waits until that hook has finished on every node
+state_files  deletes the mirror's state for that hook
 untaint      removes the startup taint
 pull_push    copies images between registries and layouts
 pull_worker  runs `pull` as a subprocess of a node that stores images in a layout

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import errno
 import os
-import shutil
 import signal
 import socket
 import sys
@@ -27,6 +26,7 @@ from spegel_gossip.cli.cleanup_wait import cleanup_wait
 from spegel_gossip.cli.hosts import HOSTS_SETTINGS, hosts_config, remove_and_report
 from spegel_gossip.cli.output import print_line
 from spegel_gossip.cli.settings import load_settings, setting_options
+from spegel_gossip.cli.state_files import remove_state_files
 from spegel_gossip.config import admin_socket_path
 from spegel_gossip.config.values import named, parse_listen_address
 from spegel_gossip.diagnostics.admin.client import has_listener
@@ -35,7 +35,7 @@ from spegel_gossip.membership.declarations.saved import end_saved_declarations
 from spegel_gossip.net.ports import explain_taken
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.swim.address import Address
-from spegel_gossip.util.paths import exists, is_dir, is_symlink
+from spegel_gossip.util.paths import exists
 
 CONTAINERD_SETTINGS = ("containerd_address", "containerd_namespace")
 
@@ -79,7 +79,7 @@ def cleanup_content(**flags: object) -> None:
     envvar="SPEGEL_GOSSIP_CLEANUP_KEEP_DECLARATIONS",
     help="Do not end a pause or a declared outage, because the other nodes keep their mirrors.",
 )
-@click.option("--remove-state", is_flag=True, help="Also empty the state directory.")
+@click.option("--remove-state", is_flag=True, help="Also delete the mirror's files in the state directory.")
 @click.option(
     "--answer",
     metavar="ADDRESS:PORT",
@@ -115,8 +115,9 @@ def cleanup_node(
             after, partial(has_daemonset, *named("--after", _parse_daemonset, after)), print_line
         )
     state_dir = values["state_dir"]
+    admin_socket = admin_socket_path(values["admin_socket"], state_dir)
     # A mirror that is still running would write its entries, labels and state again.
-    while has_listener(admin_socket_path(values["admin_socket"], state_dir)):
+    while has_listener(admin_socket):
         time.sleep(ROUND_INTERVAL)  # noqa: TID251 - no event loop here
     if not keep_declarations:
         for ended in end_saved_declarations(state_dir):
@@ -135,7 +136,7 @@ def cleanup_node(
                 err=True,
             )
     if remove_state:
-        _empty(state_dir)
+        remove_state_files(state_dir, admin_socket)
     if address is None:
         print_line("cleanup is done")
     else:
@@ -180,12 +181,3 @@ def _release_content(values: Mapping[str, Any], state_dir: Path | None = None) -
             delete_pulled_names(service, pull)
         print_line(f"spare copies removed: {delete_copies(service)}")
         print_line(f"layer labels removed: {release_all(service)}")
-
-
-def _empty(directory: Path) -> None:
-    # The directory itself is a mount point and cannot be removed.
-    for entry in directory.iterdir():
-        if is_dir(entry) and not is_symlink(entry):
-            shutil.rmtree(entry)
-        else:
-            entry.unlink()
