@@ -5,6 +5,7 @@
 files      writes, removes and inspects them
 plan       decides what to change, without I/O
 document   edits the text of one file
+tables     finds the TOML tables in that text
 disk       applies changes atomically
 keeper     repairs the files while the node runs
 watch      notices changes to them

@@ -3,7 +3,7 @@
 An existing file is edited as text, which preserves its comments and layout. Two marker comments enclose the
 added lines. The first marker records a hash of those lines, and whether the file and its folder had to be
 created. That is enough to undo the edit exactly, without a backup that could be lost or overwrite later
-edits.
+edits. Each result is parsed, and refused if it would damage a valid file.
 
 After the edit, containerd must try the mirror, and then exactly the hosts that it tried before, with the same
 settings. It reads the file as follows (see its `remotes/docker/config/hosts.go`):
@@ -31,6 +31,7 @@ from urllib.parse import urlsplit
 
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.net.proxies import is_loopback
+from spegel_gossip.pullpath.hosts.tables import find_tables
 from spegel_gossip.pullpath.hosts.values import RegistryUrl
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.textfiles import TextFileError, byte_order_mark, parse_toml
@@ -72,18 +73,15 @@ _DEFAULT_SERVER: Final = 'server = ""  # spegel-gossip: fall back to the registr
 
 _BLOCK: Final = re.compile(
     rf"^{_BEGIN} (?P<made>{'|'.join(map(re.escape, CreatedFor))}) (?P<digest>[0-9a-f]{{{_DIGEST_LENGTH}}}):"
-    rf"[^\n]*\n(?P<body>.*?)^{_END}\r?(?:\n|\Z)",
-    re.MULTILINE | re.DOTALL,
+    rf"[^\n]*\n(?P<body>(?:(?!{_BEGIN}|{_END})[^\n]*\n)*){_END}\r?(?:\n|\Z)",
+    re.MULTILINE,
 )
 _MARK: Final = re.compile(rf"^(?:{_BEGIN}|{_END})[^\n]*(?:\n|\Z)", re.MULTILINE)
 _OUR_SERVER: Final = re.compile(rf"^{_DEFAULT_SERVER}[^\n]*(?:\n|\Z)", re.MULTILINE)
-_OUR_HEADER: Final = re.compile(r"^[ \t]*\[host\.[\"']([^\"'\n]+)[\"']\]", re.MULTILINE)
-_HOST_HEADER: Final = re.compile(r"^[ \t]*\[[ \t]*[\"']?host[\"']?[ \t]*\.", re.MULTILINE)
-"""containerd 2.x finds hosts only by their table headers, and ignores inline ones."""
+_MIRROR_URL: Final = re.compile(r"http://[^/]+:[0-9]+")
 
-_COMMENTS_AND_HEADER: Final = re.compile(
-    r"^(?:[ \t]*+#[^\n]*+\n)*+(?:[ \t]*+(\[)[^\n]*\][ \t]*(?:#[^\n]*)?\r?$)?", re.MULTILINE
-)
+_BLOCK_KEYS: Final = frozenset({"server", "ca", "client"})
+"""The keys that a block may have above the mirror's table."""
 
 
 class UneditableFileError(SpegelGossipError):
@@ -125,7 +123,7 @@ def add_mirror(
         # The file already lists the mirror, and a duplicate table would be invalid TOML.
         return text.encode()
     # Top-level keys must precede all tables, and containerd tries hosts in file order.
-    offset = _first_table(text)
+    offset = next((table.comment_start for table in find_tables(text)), len(text))
     before, after = text[:offset], text[offset:]
     if before and not before.endswith("\n"):
         before += "\n"
@@ -136,7 +134,8 @@ def add_mirror(
     )
     updated = f"{before}{_BEGIN} {created} {_digest(body)}: {_ADVICE}\n{body}{_END}\n{after}"
     with suppress(UneditableFileError):
-        if next(iter(_hosts_in(_parsed(updated))), "") == desired.mirror:
+        result = _parsed(updated)
+        if list(_hosts_in(result)) == [desired.mirror, *_hosts_in(existing)] and _contains(result, existing):
             return updated.encode()
     # A table cannot be inserted before an inline table or dotted keys.
     raise UneditableFileError(
@@ -151,14 +150,14 @@ def remove_mirror(content: bytes, mirror: str) -> tuple[bytes, CreatedFor | None
     Return the remaining content, and what was created for the entry, or None if there was no entry.
 
     Raises:
-        UneditableFileError: the file cannot be parsed.
+        UneditableFileError: the file cannot be parsed, or the removal would damage it.
     """
     # An editor may have changed the encoding. Preserve it.
     mark, encoding = byte_order_mark(content)
     text, created = _strip_block(_decoded(content[len(mark) :], encoding), mirror)
     if created is None and _hosts_in(_parsed(text)).get(mirror) in (_TABLE, _TABLE_WITH_TIMEOUT):
         # A program rewrote the file and dropped the marker comments.
-        text, created = _OUR_SERVER.sub("", _without_host(text, mirror)), CreatedFor.TABLE
+        text, created = _without_entry(text, mirror), CreatedFor.TABLE
     return (mark + text.encode(encoding) if text or created is None else b""), created
 
 
@@ -194,11 +193,14 @@ def lists_mirror(content: bytes, mirror: str) -> bool:
     return mirror in _hosts_in(_parsed(_strip_block(_text(content), mirror)[0]))
 
 
+def has_markers(content: bytes) -> bool:
+    """Return whether a possibly invalid hosts.toml has one of the mirror's marker comments."""
+    return _MARK.search(_decoded_leniently(content)) is not None
+
+
 def may_list_mirror(content: bytes, mirror: str) -> bool:
-    """Return whether a possibly invalid hosts.toml contains `mirror`, or a marker if `mirror` is empty."""
-    if mirror:
-        return mirror.encode() in content
-    return _BEGIN.encode() in content or _END.encode() in content
+    """Return whether a possibly invalid hosts.toml contains the URL `mirror` or a marker."""
+    return has_markers(content) or mirror in _decoded_leniently(content)
 
 
 def is_written_by_spegel(content: bytes) -> bool:
@@ -226,46 +228,78 @@ def _strip_block(text: str, mirror: str = "") -> tuple[str, CreatedFor | None]:
     If the block was edited by hand, only the markers, the empty `server` and the mirror's table are removed.
     """
     block = _BLOCK.search(text)
-    if block is not None and _digest(block["body"]) == block["digest"]:
-        created = CreatedFor(block["made"])
-        before, after = text[: block.start()], text[block.end() :]
-        return (
-            before.removesuffix("\n") if created is CreatedFor.LINE_END_AND_TABLE else before
-        ) + after, created
-    rest = _MARK.sub("", text)
-    if rest == text:
-        return text, None
-    # The mirror may have had another address when the lines were written.
-    ours = {mirror} if block is None else {mirror, *_OUR_HEADER.findall(block["body"])[:1]}
-    for url in ours:
-        rest = _without_host(rest, url)
-    return _OUR_SERVER.sub("", rest), CreatedFor.TABLE if block is None else CreatedFor(block["made"])
+    if block is None:
+        return (_without_entry(text, mirror), CreatedFor.TABLE) if _MARK.search(text) else (text, None)
+    created, own_host = CreatedFor(block["made"]), _own_host(block["body"], mirror)
+    if _digest(block["body"]) != block["digest"]:
+        return _without_entry(text, own_host), created
+    before, after = text[: block.start()], text[block.end() :]
+    # Lines that were appended since need the added newline, and so does a carriage return.
+    if created is CreatedFor.LINE_END_AND_TABLE and not after and not before.endswith("\r\n"):
+        before = before.removesuffix("\n")
+    _check_removal(text, before + after, own_host)
+    return before + after, created
 
 
-def _without_host(text: str, url: str) -> str:
-    """Return the text of a hosts.toml without the `[host."URL"]` table for `url` and its subtables."""
+def _own_host(body: str, mirror: str) -> str:
+    """Return the mirror's URL in a block, which may have an earlier address and the operator's hosts too."""
+    try:
+        hosts = _hosts_in(_parsed(body))
+    except UneditableFileError:
+        return mirror
+    lookalikes = (
+        url
+        for url, table in hosts.items()
+        if _MIRROR_URL.fullmatch(url)
+        and (_contains(table, {"override_path": False}) or _contains(table, {"dial_timeout": _DIAL_TIMEOUT}))
+    )
+    return mirror if mirror in hosts else next(lookalikes, mirror)
+
+
+def _without_entry(text: str, url: str) -> str:
+    """Return the text without the markers, the empty `server`, and the table and subtables of a host."""
     _parsed(text)  # table boundaries are unknown in invalid TOML
-    name = rf"(?:\"{re.escape(url)}\"|'{re.escape(url)}')"
-    header = re.compile(rf"^[ \t]*\[[ \t]*host[ \t]*\.[ \t]*{name}[ \t]*[].][^\n]*\n?", re.MULTILINE)
-    while (found := header.search(text)) is not None:
-        below = text[found.end() :]
-        text = text[: found.start()] + below[_first_table(below) :]
-    if url in _hosts_in(_parsed(text)):
+    kept, offset = [], 0
+    for table in find_tables(text):
+        if table.host == url:
+            kept.append(text[offset : table.start])
+            offset = table.end
+    rest = _OUR_SERVER.sub("", _MARK.sub("", "".join(kept) + text[offset:]))
+    _check_removal(text, rest, url)
+    if url in _hosts_in(_parsed(rest)):
         raise UneditableFileError(
             "the mirror's table cannot be removed from hosts.toml automatically", remedy="remove it by hand"
         )
-    return text
+    return rest
 
 
-def _first_table(text: str) -> int:
-    """Return the offset of the first TOML table and its leading comment, or `len(text)` if there is none."""
-    for found in _COMMENTS_AND_HEADER.finditer(text):
-        if found[1]:
-            # A line of a nested array can look like a header. The text before it is then invalid TOML.
-            with suppress(UneditableFileError):
-                _parsed(text[: found.start()])
-                return found.start()
-    return len(text)
+def _check_removal(text: str, rest: str, url: str) -> None:
+    """Raise `UneditableFileError` if `text` is valid, and `rest` is invalid or lacks more than one entry."""
+    try:
+        expected = _parsed(text)
+        _hosts_in(expected).pop(url, None)
+    except UneditableFileError:
+        return  # The removal may repair the file, as when the operator has added a second `server`.
+    remedy = "remove the mirror's entry by hand, and check the lines below it"
+    try:
+        result = {"host": {}} | _parsed(rest)
+        _hosts_in(result)
+    except UneditableFileError as exc:
+        raise UneditableFileError(
+            f"the file is valid only with the mirror's entry; without it, {exc.explanation.summary}",
+            remedy=remedy,
+        ) from exc
+    if not _contains(result, expected, ignored=_BLOCK_KEYS):
+        raise UneditableFileError(
+            "the file would lose another host or setting along with the mirror's entry", remedy=remedy
+        )
+
+
+def _contains(value: object, part: object, ignored: frozenset[str] = frozenset()) -> bool:
+    """Return whether a TOML value has every setting of `part`, at any depth, apart from the ignored keys."""
+    if isinstance(value, dict) and isinstance(part, dict):
+        return all(_contains(value.get(key), part[key], ignored) for key in part.keys() - ignored)
+    return value == part
 
 
 def _body(
@@ -277,7 +311,9 @@ def _body(
     is_file_ours: bool,
 ) -> str:
     lines = []
-    if "server" not in existing and (is_file_ours or not _HOST_HEADER.search(text)):
+    # containerd 2.x finds hosts only by their table headers, and ignores inline ones.
+    has_hosts = any(table.host for table in find_tables(text))
+    if "server" not in existing and (is_file_ours or not has_hosts):
         # A file that has hosts of its own is left without `server`: on k3s, that excludes the registry.
         server = _server(existing, desired.registry if is_file_ours else None)
         lines.append(f"server = {json.dumps(server)}" if server else _DEFAULT_SERVER)
@@ -332,6 +368,11 @@ def _decoded(content: bytes, encoding: str) -> str:
         raise UneditableFileError(
             "the file is not UTF-8, so containerd cannot read it", remedy="save it as UTF-8"
         ) from exc
+
+
+def _decoded_leniently(content: bytes) -> str:
+    mark, encoding = byte_order_mark(content)
+    return content[len(mark) :].decode(encoding, errors="replace")
 
 
 def _parsed(text: str) -> dict[str, Any]:

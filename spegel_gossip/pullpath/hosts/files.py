@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 from spegel_gossip.errors import ConfigError, Explanation
 from spegel_gossip.net.proxies import is_loopback
 from spegel_gossip.pullpath.hosts.disk import HOSTS_FILE, ConcurrentChangeError, apply, read_folders, recover
-from spegel_gossip.pullpath.hosts.document import WantedMirror, is_first_host, mirror_url
+from spegel_gossip.pullpath.hosts.document import WantedMirror, has_markers, is_first_host, mirror_url
 from spegel_gossip.pullpath.hosts.plan import (
     FileStep,
     Folder,
@@ -127,11 +127,17 @@ def remove_hosts(config: HostsConfig, *, marked_only: bool = False) -> tuple[lis
     Raises:
         ConfigError: the directory is missing or a file is not writable.
     """
-    # Marked entries are found by their markers, and unmarked ones by the URL.
-    url = "" if marked_only else config.mirror_url
+
+    def select(seen: Mapping[Path, Folder]) -> dict[Path, Folder]:
+        return {
+            path: folder
+            for path, folder in seen.items()
+            if not marked_only or folder.content is None or has_markers(folder.content)
+        }
+
     with _locked(config.hosts_dir) as directories:
-        changes = _apply_plan(directories, lambda seen: plan_remove(url, seen))
-        unremovable = unremovable_folders(url, read_folders(*directories))
+        changes = _apply_plan(directories, lambda seen: plan_remove(config.mirror_url, select(seen)))
+        unremovable = unremovable_folders(config.mirror_url, select(read_folders(*directories)))
         return changes, {folder / HOSTS_FILE: reason for folder, reason in unremovable.items()}
 
 

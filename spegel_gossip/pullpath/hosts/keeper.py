@@ -110,6 +110,7 @@ class HostsKeeper:
         self._has_started = False
         self._write_error: Explanation | None = None
         self._entries: Sequence[HostsEntry] = ()
+        self._unremovable: dict[Path, str] = {}
         self._logged: object = None
         self._watch_error = ""
         self._repairs: dict[Path, _Repairs] = {}
@@ -134,11 +135,18 @@ class HostsKeeper:
 
     async def _remove(self) -> None:
         try:
-            changes, _ = await run_in_thread(partial(remove_hosts, self._config, marked_only=True))
+            changes = await self._remove_entries()
         except ConfigError as exc:
             log.warning("cannot remove the mirror from hosts.toml", reason=str(exc))
         else:
             log.info("removed the mirror from hosts.toml", files=len(changes))
+
+    async def _remove_entries(self) -> list[Change]:
+        changes, left = await run_in_thread(partial(remove_hosts, self._config, marked_only=True))
+        for file, reason in sorted(left.items() - self._unremovable.items()):
+            log.warning("cannot remove the mirror from hosts.toml", file=str(file), reason=reason)
+        self._unremovable = left
+        return changes
 
     async def _keep(self, task_status: trio.TaskStatus[None]) -> NoReturn:
         with closing(Watch()) as watch:
@@ -202,7 +210,7 @@ class HostsKeeper:
             changes, self._entries = await run_in_thread(self._write, settling)
             self._waiting = settling.waiting
         else:
-            changes, _ = await run_in_thread(partial(remove_hosts, self._config, marked_only=True))
+            changes = await self._remove_entries()
             self._entries = ()
         if self._waiting or not self._is_listed:
             self._on_listed(math.inf)
@@ -269,6 +277,11 @@ class HostsKeeper:
         contested = [str(file) for file, one in self._repairs.items() if one.count >= CONFLICT_REPAIRS]
         if self._write_error:
             yield Check.HOSTS_WRITTEN.fail(self._write_error.summary, self._write_error.remedy)
+        elif self._unremovable and not self._is_listed:
+            yield Check.HOSTS_WRITTEN.warn(
+                f"the mirror cannot remove itself from {format_names([*map(str, self._unremovable)])}",
+                next(iter(self._unremovable.values())),
+            )
         elif self._is_behind_firewall:  # The check hosts-read has the remedy.
             yield Check.HOSTS_WRITTEN.ok("the mirror is removed from hosts.toml while a firewall blocks it")
         elif not self._is_listed:
