@@ -12,6 +12,7 @@ from typing import Any
 from urllib.parse import urlencode
 
 from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.util.permissions import is_root
 
 TIMEOUT = 35.0
 """Seconds to wait for the node's response. Slightly longer than the server's own timeout."""
@@ -83,9 +84,10 @@ def _exchange(path: Path, method: str, target: str, content: bytes | None, timeo
     except ConnectionRefusedError as exc:
         raise NodeNotRunningError(f"no process is listening at {path}", remedy=_REMEDY) from exc
     except PermissionError as exc:
-        raise AdminError(
-            f"permission denied for {path}", remedy="run as root, or as the node's user"
-        ) from exc
+        remedy = "run as root, or as the node's user"
+        if is_root():
+            remedy = "run as the node's user, or with the capability DAC_OVERRIDE"
+        raise AdminError(f"permission denied for {path}", remedy=remedy) from exc
     except TimeoutError as exc:
         raise AdminError(
             f"the node at {path} did not respond within {timeout:.0f} s",

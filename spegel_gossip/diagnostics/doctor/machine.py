@@ -21,7 +21,7 @@ from spegel_gossip.stores.containerd.config import CONTENT_PLUGIN, ContainerdCon
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Finding, Level, format_names
 from spegel_gossip.util.paths import exists
-from spegel_gossip.util.selinux import permission_remedy
+from spegel_gossip.util.permissions import access_remedy, capability_remedy, is_root
 
 _PROGRAM = "spegel-gossip"
 
@@ -43,7 +43,7 @@ def state_dir(path: Path) -> Finding:
     if stats.f_flag & os.ST_RDONLY:
         return fail(f"{path} is mounted read-only", "mount the state directory read-write")
     if not os.access(path, os.W_OK | os.X_OK):
-        remedy = permission_remedy("run as root, or change the directory's owner")
+        remedy = access_remedy(path, unless_root="run as root, or change the directory's owner")
         return fail(f"{path} is not writable by this user", remedy)
     if stats.f_bavail * stats.f_frsize < MIN_FREE_FOR_STATE or (stats.f_files and not stats.f_favail):
         return fail(
@@ -96,7 +96,8 @@ def _ports(config: NodeConfig) -> Finding:
             case errno.EADDRNOTAVAIL:
                 remedy = f"set {flag} to an address of this machine"
             case errno.EACCES:
-                remedy = f"run as root, or set {flag} to a port above 1023"
+                privilege = capability_remedy("NET_BIND_SERVICE") if is_root() else "run as root"
+                remedy = f"{privilege}, or set {flag} to a port above 1023"
             case errno.EADDRINUSE if cause := explain_taken(address.port):
                 remedy = cause.remedy
                 summary += f": {cause.summary}"

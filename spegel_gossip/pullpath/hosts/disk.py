@@ -9,6 +9,7 @@ containerd ignores and `recover` removes.
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import shutil
 import stat
@@ -27,6 +28,7 @@ from spegel_gossip.pullpath.hosts.plan import (
 )
 from spegel_gossip.util.durable import sync_directory
 from spegel_gossip.util.paths import exists, is_dir, is_file, is_symlink
+from spegel_gossip.util.permissions import access_remedy
 
 HOSTS_FILE: Final = "hosts.toml"
 
@@ -120,10 +122,12 @@ def _read_folder(folder: Path) -> Folder:
         names = sorted(entry.name for entry in folder.iterdir() if is_file(entry))
         content = _read(folder)
     except OSError as exc:
+        remedy = "check the disk"
+        if isinstance(exc, PermissionError):
+            remedy = access_remedy(Path(exc.filename or folder), unless_root="grant read access")
         return Folder(
             skip_reason=Explanation(
-                f"the folder cannot be read ({(exc.strerror or str(exc)).lower()})",
-                remedy="grant read access",
+                f"the folder cannot be read ({(exc.strerror or str(exc)).lower()})", remedy=remedy
             )
         )
     if content is not None and len(content) > MAX_READ_BYTES:
@@ -174,6 +178,9 @@ def _create_folder(folder: Path, content: bytes) -> None:
 
 
 def _replace(folder: Path, content: bytes, previous: bytes | None) -> None:
+    # This comes first, because a mounted file often has another owner too, and no permission would help.
+    if _is_mounted(folder / HOSTS_FILE):
+        raise OSError(errno.EBUSY, "a mounted file cannot be replaced", str(folder / HOSTS_FILE))
     temporary = folder / _TEMPORARY_FILE
     has_same_owner = _write_file(temporary, content, folder / HOSTS_FILE)
     if _read(folder) != previous:
@@ -184,6 +191,22 @@ def _replace(folder: Path, content: bytes, previous: bytes | None) -> None:
     else:
         _rewrite_original(folder, temporary, content)
     sync_directory(folder)
+
+
+def _is_mounted(file: Path) -> bool:
+    """Unlike `Path.is_mount`, this also detects a bind mount within one file system."""
+    try:
+        return _mount_id(file) != _mount_id(file.parent)
+    except FileNotFoundError:
+        return False
+
+
+def _mount_id(path: Path) -> list[str]:
+    descriptor = os.open(path, os.O_PATH)
+    try:
+        return Path(f"/proc/self/fdinfo/{descriptor}").read_text().partition("mnt_id:")[2].split()[:1]
+    finally:
+        os.close(descriptor)
 
 
 def _rewrite_original(folder: Path, stand_in: Path, content: bytes) -> None:
@@ -211,19 +234,28 @@ def _write_file(path: Path, content: bytes, like: Path | None) -> bool:
         file.flush()
         if like is not None and exists(like):
             # Preserve owner and mode: the file may hold credentials.
-            old, new = like.stat(), os.fstat(file.fileno())
-            mode = stat.S_IMODE(old.st_mode)
-            if (old.st_uid, old.st_gid) != (new.st_uid, new.st_gid):
-                try:
-                    os.fchown(file.fileno(), old.st_uid, old.st_gid)
-                except PermissionError:
-                    has_same_owner, mode = False, mode & ~stat.S_IRWXG
-            os.fchmod(file.fileno(), mode)
+            has_same_owner = _copy_permissions(file.fileno(), like.stat())
         else:
             # Ignore the umask: containerd may run as another user.
             os.fchmod(file.fileno(), _FILE_MODE)
         os.fsync(file.fileno())
     return has_same_owner
+
+
+def _copy_permissions(descriptor: int, old: os.stat_result) -> bool:
+    """Return whether the owner and the group could be set. If not, the group gets no access."""
+    new, mode = os.fstat(descriptor), stat.S_IMODE(old.st_mode)
+    try:
+        if old.st_gid != new.st_gid:
+            os.fchown(descriptor, -1, old.st_gid)
+        # The owner comes last, because changing the mode of another user's file needs a capability.
+        os.fchmod(descriptor, mode)
+        if old.st_uid != new.st_uid:
+            os.fchown(descriptor, old.st_uid, -1)
+    except PermissionError:
+        os.fchmod(descriptor, mode & ~stat.S_IRWXG)
+        return False
+    return True
 
 
 def _remove(folder: Path, previous: bytes, *, with_folder: bool) -> None:

@@ -36,7 +36,7 @@ from spegel_gossip.swim.address import Address
 from spegel_gossip.util.backoff import backoff
 from spegel_gossip.util.node_files import locate
 from spegel_gossip.util.paths import exists, is_file
-from spegel_gossip.util.selinux import permission_remedy
+from spegel_gossip.util.permissions import access_remedy
 
 MIN_REPAIR_DELAY = 0.05
 """Minimum seconds to wait before restoring a modified hosts.toml, so that the other program can finish."""
@@ -255,14 +255,20 @@ def _as_config_error(hosts_dir: Path) -> Iterator[None]:
     try:
         yield
     except OSError as exc:
-        where = exc.filename if isinstance(exc.filename, str) else hosts_dir
-        remedy = {
-            errno.ENOENT: "create or mount the directory, and set it as containerd's config_path",
-            errno.EROFS: "mount the directory read-write",
-            errno.EACCES: permission_remedy("run as root, or give this user write access"),
-            errno.EPERM: "run as root, or give this user write access",
-            errno.ENOSPC: "free up space on that disk",
-        }.get(exc.errno or 0, "give another directory")
+        # A rename names the temporary file first.
+        where = next((name for name in (exc.filename2, exc.filename) if isinstance(name, str)), hosts_dir)
         raise ConfigError(
-            f"--hosts-dir: {where}: {(exc.strerror or str(exc)).lower()}", remedy=remedy
+            f"--hosts-dir: {where}: {(exc.strerror or str(exc)).lower()}", remedy=_remedy(exc, Path(where))
         ) from exc
+
+
+def _remedy(error: OSError, path: Path) -> str:
+    if isinstance(error, PermissionError):
+        return access_remedy(path, unless_root="run as root, or give this user write access")
+    return {
+        errno.ENOENT: "create or mount the directory, and set it as containerd's config_path",
+        errno.EROFS: "mount the directory read-write",
+        errno.EBUSY: "copy the file to the node instead of mounting it, or edit the mirror's entry by hand "
+        "(docs/reference/hosts-toml.md)",
+        errno.ENOSPC: "free up space on that disk",
+    }.get(error.errno or 0, "give another directory")

@@ -25,7 +25,7 @@ from spegel_gossip.pullpath.hosts.files import (
 from spegel_gossip.pullpath.hosts.link import LinkError, create_link
 from spegel_gossip.pullpath.hosts.plan import HostsEntry, HostsState
 from spegel_gossip.pullpath.hosts.settling import NEW_FOLDER_GRACE, Settling, remaining_grace
-from spegel_gossip.pullpath.hosts.watch import Watch
+from spegel_gossip.pullpath.hosts.watch import POLL_INTERVAL, Watch
 from spegel_gossip.util.findings import Check, Finding, format_names
 from spegel_gossip.util.node_files import locate, node_root
 from spegel_gossip.util.paths import exists
@@ -179,6 +179,10 @@ class HostsKeeper:
         """Wait until a file or containerd's configuration changes, or a check is requested or due."""
         repairs = max((one.count for one in self._repairs.values()), default=0)
         due_in = min([self._config.recheck_interval, *self._waiting.values()])
+        if self._write_error:
+            # The temporary file of the failed attempt would start the next attempt at once.
+            watch.drain()
+            due_in = min(due_in, POLL_INTERVAL)
 
         async def end_after(wait: Callable[[], Awaitable[None]]) -> None:
             await wait()

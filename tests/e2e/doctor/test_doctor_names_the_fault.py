@@ -386,7 +386,7 @@ def test_a_permission_error_says_which_user_can_query_the_node(lab: Lab) -> None
     a.wait_ready()
     os.chown(a.directory / "state", 1, 1)
 
-    with pytest.raises(CommandError, match="run as root, or as the node's user"):
+    with pytest.raises(CommandError, match="run as the node's user"):
         a.namespace.run(*NO_RIGHT, str(PROGRAM), "doctor", *a.arguments())
 
 

@@ -19,6 +19,7 @@ def test_a_denied_access_is_blamed_on_selinux_only_under_confinement(tmp_path, m
     if label is not None:
         (tmp_path / "current").write_bytes(label)
     monkeypatch.setattr(selinux, "_OWN_LABEL", tmp_path / "current")
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
     monkeypatch.setattr(os, "access", lambda *_: False)
 
     assert remedy in machine.state_dir(tmp_path).remedy
