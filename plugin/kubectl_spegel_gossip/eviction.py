@@ -36,6 +36,9 @@ PARALLEL_READS: Final = 8
 READ_TIMEOUT: Final = 60.0
 """Seconds for reading all kubelets. At the limit, the rest count as not read."""
 
+_MALFORMED: Final = (ArithmeticError, AttributeError, LookupError, RecursionError, TypeError, ValueError)
+"""What reading a response of the wrong shape raises."""
+
 _OFF: Final = frozenset({"false", "0", "no", "off"})
 _SIGNAL: Final = re.compile(r"(node|image|container)fs\.(available|inodesFree)")
 _FLOOR: Final = re.compile(r"(\d+(?:\.\d+)?) ?(%|[KMGT]?)I?B?")
@@ -197,7 +200,7 @@ def survey(kubectl: Kubectl, pod_specs: Mapping[str, Json], nodes: Mapping[str, 
         except ForbiddenError:
             refusals.append("reading a kubelet's settings needs the right to get nodes/proxy")
             return refusals[0]
-        except (click.ClickException, LookupError, TypeError, ValueError):
+        except (click.ClickException, *_MALFORMED):
             return "the kubelet did not report its settings and disks"
 
     # Names sort by node pool, and this order reaches every pool early.
@@ -238,7 +241,7 @@ class _KubeletSettings:
         return ImageCollector(
             node=self._node,
             high_threshold=int(self._config.get("imageGCHighThresholdPercent", DEFAULT_HIGH_THRESHOLD)),
-            maximum_age="" if age == "0s" else age,
+            maximum_age="" if age == "0s" else str(age),
             kept_free=self._percent(kept_free, "imagefs.available"),
             has_copies=has_copies,
         )
@@ -249,6 +252,8 @@ class _KubeletSettings:
         if reclaim := (self._config.get("evictionMinimumReclaim") or {}).get(signal):
             setting += f", evictionMinimumReclaim: {reclaim}"
             ends_at += self._percent(reclaim, signal)
+        if not math.isfinite(ends_at):
+            raise ValueError(f"{setting} is not a finite amount")
         kept_free = self._percent(_kept_free(floor, signal), signal)
         return Threshold(
             ends_at=ends_at, begins_at=begins_at, kept_free=kept_free, node=self._node, setting=setting

@@ -37,8 +37,8 @@ _AFTER_PULL = re.compile(r"CrashLoopBackOff|(?:Create|Run)Container\w*Error|\w+H
 _COMBINED: Final = "(combined from similar events)"
 _SECRET_NAMES = re.compile(r"pull secrets \(([^)]*)\)")
 _ERROR_EVENTS: Final = frozenset({"Failed", "InspectFailed", "ErrImageNeverPull"})
-_PULLED_IN = re.compile(r'" in (\S+) \((\S+) including waiting\)(?:\. Image size: (\d+))?')
-_GO_DURATION = re.compile(r"([\d.]+)(h|ms|m|s)")
+_PULLED_IN = re.compile(r'" in (\S+) \((\S+) including waiting\)(?:\. Image size: (\d{1,20}))?')
+_GO_DURATION = re.compile(r"(\d{1,20}(?:\.\d{1,20})?)(h|ms|m|s)")
 _SECONDS: Final = {"h": 3600.0, "m": 60.0, "s": 1.0, "ms": 0.001}
 _WRAPPING = re.compile(
     r'(?:\(combined from similar events\)|Back-off pulling image "[^"]*"|ErrImagePull'

@@ -29,7 +29,12 @@ import msgspec
 from spegel_gossip.errors import DecodeError, SpegelGossipError
 
 Unsigned = Annotated[int, msgspec.Meta(ge=0)]
-"""An integer from 0 to 2**64 - 1, which is the largest that MessagePack can hold."""
+"""An integer from 0 to 2**64 - 1, which is the largest that MessagePack can hold.
+
+A sum of such integers can be larger, and so can one in a file. `encode` and `decode_saved` cap both.
+"""
+
+_MAX_UNSIGNED = 2**64 - 1
 
 FIRST_SWARM_TAG = 32
 """The swarm's messages share a channel with the directory's, which have lower tags."""
@@ -45,11 +50,30 @@ class WireStruct(msgspec.Struct, array_like=True, frozen=True, gc=False):
 def encode(message: object) -> bytes:
     try:
         return msgspec.msgpack.encode(message)
-    except UnicodeEncodeError:
+    except (UnicodeEncodeError, OverflowError):
+        values = _capped(msgspec.to_builtins(message, builtin_types=[bytes]))
         # Error messages quote file names, which need not be valid UTF-8.
-        return bytes(
-            msgpack.packb(msgspec.to_builtins(message, builtin_types=[bytes]), unicode_errors="replace")
-        )
+        return bytes(msgpack.packb(values, unicode_errors="replace"))
+
+
+def _capped(value: object) -> object:
+    match value:
+        case int():
+            return min(value, _MAX_UNSIGNED)
+        case list() | tuple():
+            return [_capped(item) for item in value]
+        case dict():
+            return {key: _capped(item) for key, item in value.items()}
+        case _:
+            return value
+
+
+def decode_saved(data: bytes, kind: type[_T], *, what: str) -> _T:
+    """Decode a `kind` from the JSON of a state file, or raise a `ValueError` that calls it `what`."""
+    try:
+        return msgspec.convert(_capped(msgspec.json.decode(data)), kind)
+    except (msgspec.DecodeError, RecursionError, SpegelGossipError) as exc:
+        raise ValueError(f"malformed {what}: {exc}") from exc
 
 
 def decode_untrusted(data: bytes, kind: type[_T], *, what: str) -> _T:

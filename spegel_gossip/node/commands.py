@@ -102,7 +102,7 @@ class PrefetchControl:
     async def begin_with_logins(self, arguments: Mapping[str, str]) -> PrefetchShape:
         """This has a route of its own, because an older node would ignore the argument `logins`."""
         logins: list[PullLogin] = []
-        with suppress(ValueError, msgspec.DecodeError):  # Its message could quote a password.
+        with suppress(ValueError, RecursionError, msgspec.DecodeError):  # Its message could quote a password.
             logins = msgspec.json.decode(arguments.get("logins", ""), type=list[PullLogin])
         if not logins:
             raise ArgumentError("logins must be a JSON list of objects with a username and a password")

@@ -65,7 +65,7 @@ class RegistryEndpoint:
         """
         try:
             names = {_rewrite(repository, *rule) for rule in self.rewrites} - {repository}
-        except re.error:
+        except (re.error, OverflowError, RecursionError, ValueError):
             return None
         return None if len(names) > 1 else next(iter(names), repository)
 

@@ -7,6 +7,7 @@ containerd's CRI plugin.
 
 from __future__ import annotations
 
+import ipaddress
 import re
 from dataclasses import dataclass
 from typing import Self
@@ -54,6 +55,11 @@ def normalize_registry(text: str) -> str:
         )
     if match[1] is not None and not 0 < int(match[1]) <= MAX_PORT:
         raise InvalidReferenceError(text, f"the port must be a number from 1 to {MAX_PORT}")
+    if text.startswith("["):
+        try:
+            ipaddress.IPv6Address(text[1 : text.index("]")])
+        except ValueError as exc:
+            raise InvalidReferenceError(text, "the brackets must contain an IPv6 address") from exc
     lowered = text.lower()
     return DOCKER_HUB if lowered in _DOCKER_HUB_ALIASES else shared(lowered)
 

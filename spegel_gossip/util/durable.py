@@ -89,7 +89,7 @@ class StateFile:
                 return parse(file.read(self._max_bytes))
         except FileNotFoundError:
             return None
-        except (OSError, ValueError) as exc:
+        except (OSError, ValueError, OverflowError, RecursionError) as exc:
             self._warn("cannot read state file", exc)
             return None
 

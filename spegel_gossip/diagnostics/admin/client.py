@@ -103,7 +103,7 @@ def _exchange(path: Path, method: str, target: str, content: bytes | None, timeo
 def _value(path: Path, status: int, body: bytes) -> Any:  # noqa: ANN401 - JSON
     try:
         value = json.loads(body[:MAX_RESPONSE_BYTES])
-    except ValueError as exc:
+    except (ValueError, RecursionError) as exc:
         raise AdminError(
             f"the server at {path} is not a spegel-gossip node: its response is not JSON",
             remedy="check --admin-socket",

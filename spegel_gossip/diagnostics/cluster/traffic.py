@@ -22,7 +22,7 @@ from prometheus_client import Counter
 
 from spegel_gossip.diagnostics.cluster.collector import REPORT_TIMEOUT
 from spegel_gossip.diagnostics.cluster.reports import NodeTraffic, PullProgress, TrafficUpdate, milliseconds
-from spegel_gossip.interfaces.messages import decode_untrusted, encode
+from spegel_gossip.interfaces.messages import decode_saved, decode_untrusted, encode
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.ledger.downloads import SourceKind
 from spegel_gossip.ledger.pulls import PULL_TTL, Ledger, LedgerListener, PullRecord
@@ -218,7 +218,4 @@ async def _send(
 
 
 def _parse_untrusted(data: bytes) -> list[NodeTraffic]:
-    try:
-        return msgspec.json.decode(data, type=list[NodeTraffic])
-    except (msgspec.DecodeError, RecursionError) as exc:
-        raise ValueError(f"malformed {FILE_NAME}: {exc}") from exc
+    return decode_saved(data, list[NodeTraffic], what=FILE_NAME)

@@ -43,5 +43,5 @@ def _uses_classic_store(daemon_file: Path) -> bool:
             return not is_enabled
         # The default depends on the version that was first installed. Only the classic store has this file.
         return any(Path(settings.get("data-root", DATA_ROOT)).glob("image/*/repositories.json"))
-    except (OSError, ValueError, AttributeError, TypeError):
+    except (OSError, ValueError, AttributeError, TypeError, RecursionError):
         return False

@@ -7,6 +7,7 @@ from typing import Final
 
 import msgspec
 
+from spegel_gossip.interfaces.messages import decode_saved
 from spegel_gossip.membership.declarations.table import PURGE, Declaration, TableSnapshot
 from spegel_gossip.util.durable import StateFile
 
@@ -32,10 +33,7 @@ def state_file(state_dir: Path) -> StateFile:
 
 
 def parse_saved(data: bytes) -> SavedDeclarations:
-    try:
-        return msgspec.json.decode(data, type=SavedDeclarations)
-    except (msgspec.DecodeError, RecursionError) as exc:
-        raise ValueError(f"malformed {FILE_NAME}: {exc}") from exc
+    return decode_saved(data, SavedDeclarations, what=FILE_NAME)
 
 
 def end_saved_declarations(state_dir: Path) -> TableSnapshot:
@@ -50,7 +48,9 @@ def end_saved_declarations(state_dir: Path) -> TableSnapshot:
     current = [one for one in saved.declarations if one.is_in_effect and one.topic.kind != PURGE]
     if current:
         saved.declarations = [
-            Declaration(one.topic, one.version + 1, one.issuer, duration=0) if one in current else one
+            Declaration(one.topic, one.with_valid_version().version + 1, one.issuer, duration=0)
+            if one in current
+            else one
             for one in saved.declarations
         ]
         file.write(msgspec.json.encode(saved))

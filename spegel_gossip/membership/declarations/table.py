@@ -36,13 +36,20 @@ PURGE_DURATION: Final = 86_400.0
 AGE_TOLERANCE: Final = 1.0
 """Seconds within which two estimates of an age count as equal, because they travel with a delay."""
 
+MAX_VERSION: Final = 10**17
+"""Versions are Unix times in milliseconds, so only a damaged file or a faulty peer comes near this limit.
+
+A higher version counts as 0, so that any command replaces it. Only the end of a declaration may have exactly
+this version, which guarantees that every pause and outage can be ended.
+"""
+
 _Text = Annotated[str, msgspec.Meta(max_length=MAX_PACKED_KEY)]
 _MAX_SECONDS: Final = 1e10
 _Seconds = Annotated[float, msgspec.Meta(ge=0, le=_MAX_SECONDS)]
 
 
 class TooManyDeclarationsError(SpegelGossipError, ValueError):
-    """The table is full of declarations that are in effect."""
+    """The table is full of declarations that are in effect, or a topic has no version left."""
 
 
 class Topic(NamedTuple):
@@ -88,6 +95,10 @@ class Declaration(WireStruct, frozen=True):
     @property
     def precedence(self) -> tuple[int, str]:
         return self.version, self.issuer
+
+    def with_valid_version(self) -> Declaration:
+        highest = MAX_VERSION if self.duration == 0 else MAX_VERSION - 1
+        return self if self.version <= highest else msgspec.structs.replace(self, version=0)
 
     def aged(self, seconds: float) -> Declaration:
         return msgspec.structs.replace(self, age=min(self.age + max(0.0, seconds), _MAX_SECONDS))
@@ -137,7 +148,7 @@ class DeclarationTable:
         """Replace the topic's declaration, and return the new one.
 
         Raises:
-            TooManyDeclarationsError: there is no room for another topic.
+            TooManyDeclarationsError: there is no room for another topic or version.
         """
         known = self._entries.get(topic)
         version = max(unix_ms, 0 if known is None else known[0].version + 1)
@@ -148,6 +159,11 @@ class DeclarationTable:
                 f"{in_effect} outages are already declared: end one with `spegel-gossip outage stop`"
             )
         declaration = Declaration(topic, version, issuer, duration)
+        if declaration != declaration.with_valid_version():
+            raise TooManyDeclarationsError(
+                f"the version of the last {topic.kind} command is damaged",
+                remedy="stop all mirrors, and delete declarations.json in their state directories",
+            )
         self.merge([declaration], now)
         return declaration
 
@@ -181,7 +197,7 @@ class DeclarationTable:
     def merge(self, declarations: Iterable[Declaration], now: float) -> list[Declaration]:
         """Merge a snapshot, and return the declarations that were new."""
         new: dict[Topic, Declaration] = {}
-        for theirs in declarations:
+        for theirs in map(Declaration.with_valid_version, declarations):
             topic = theirs.topic
             ours = self._aged(topic, now) if topic in self._entries else None
             if ours is None or theirs.precedence > ours.precedence:

@@ -152,7 +152,8 @@ def read_configuration(
         unseen = f"{exc.filename}: {exc.strerror}".removeprefix(str(NODE_ROOT))
         is_denied = isinstance(exc, PermissionError)
     except TextFileError:
-        unseen = "a file is not valid TOML"  # It was edited after containerd had loaded it.
+        # The file was edited after containerd had loaded it.
+        unseen = "a file is not valid TOML, or has an invalid import"
     status = service.cri_config()
     reported = config_toml.from_status(status or {})
     exported = config_toml.from_exports(service.plugin_exports("io.containerd.cri.v1", "images"))

@@ -19,7 +19,7 @@ from typing import Any, Final
 from spegel_gossip.swarm.slots import DEFAULT_SLOTS
 from spegel_gossip.util.node_files import NODE_ROOT, OWN_ROOT, is_in_pod, locate, node_root
 from spegel_gossip.util.paths import exists, is_file
-from spegel_gossip.util.textfiles import decode_text, parse_toml
+from spegel_gossip.util.textfiles import TextFileError, decode_text, parse_toml
 
 DEFAULT_FILE: Final = Path("/etc/containerd/config.toml")
 
@@ -28,6 +28,9 @@ DEFAULT_DIRECTORIES: Final = (Path("/etc/containerd/certs.d"), Path("/etc/docker
 
 MAX_FILES: Final = 64
 """The maximum number of configuration files to read, including imports."""
+
+MAX_IMPORT_DEPTH: Final = 64
+"""The maximum number of components in the path of an import. Matching a pattern recurses into each."""
 
 MAX_FILE_BYTES: Final = 1024 * 1024
 
@@ -236,7 +239,7 @@ def read_files(file: Path, root: Path) -> list[tuple[Path, Mapping[str, Any]]]:
 
     Raises:
         OSError: a file cannot be read.
-        TextFileError: a file is not valid TOML.
+        TextFileError: a file is not valid TOML, or an import is not a usable path.
     """
     if file == DEFAULT_FILE and not exists(_under_root(file, root)):
         return []
@@ -269,7 +272,13 @@ def unmounted_imports(files: ConfigFiles, root: Path) -> list[Path]:
 
 def _imports(file: Path, document: Mapping[str, Any]) -> list[Path]:
     imports = document.get("imports")
-    return [file.parent / str(pattern) for pattern in imports] if isinstance(imports, list) else []
+    paths = [file.parent / str(pattern) for pattern in imports] if isinstance(imports, list) else []
+    if any("\0" in str(path) or len(path.parts) > MAX_IMPORT_DEPTH for path in paths):
+        raise TextFileError(
+            f"{file} imports a path with a NUL or over {MAX_IMPORT_DEPTH} components", remedy="correct it"
+        )
+    # Python takes two leading slashes for another root directory.
+    return [Path("/", *path.parts[1:]) if path.root == "//" else path for path in paths]
 
 
 def _matching(pattern: Path, root: Path) -> list[Path]:

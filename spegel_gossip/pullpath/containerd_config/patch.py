@@ -12,7 +12,7 @@ from typing import Final
 
 from spegel_gossip.util.textfiles import TextFileError, parse_toml
 
-_HEADER: Final = re.compile(r"\s*\[([^\[\]]+)\]\s*(?:#.*)?\s*")
+_HEADER: Final = re.compile(r"\s*\[([^\[\]]+)\]\s*+(?:#.*+)?\s*")
 
 _RESTART_COMMANDS: Final = {
     "/rancher/k3s/": "`systemctl restart k3s`, or `systemctl restart k3s-agent` on an agent node",
