@@ -125,7 +125,7 @@ class PullPath:
 
     def findings(self) -> Iterator[Finding]:
         yield from check_other_hosts(self.visible_directories(), self.mirror)
-        if hidden := [path for path in self._directories() if not _is_readable(path)]:
+        if hidden := [path for path in self._directories() if not _is_readable_or_missing(path)]:
             remedy = permission_remedy(READ_ACCESS_REMEDY)
             if not all(map(locate, hidden)):
                 config_path = ":".join(map(str, self._directories()))
@@ -138,7 +138,7 @@ class PullPath:
         if (cri := self._cri()) is None:
             return
         for path in cri.doubtful_directories:
-            if (visible := locate(path)) and _is_readable(path) and any(visible.glob("*")):
+            if (visible := locate(path)) and _is_readable_or_missing(path) and any(visible.glob("*")):
                 yield Check.HOSTS_READ.warn(
                     f"it is unknown whether containerd reads {path}; if it does not, pulls bypass the mirror",
                     "keep containerd's whole configuration in /etc/containerd/config.toml, or set "
@@ -162,7 +162,7 @@ class PullPath:
         return cri.known.directories if cri.known else split_path(cri.exported_path)
 
 
-def _is_readable(directory: Path) -> bool:
+def _is_readable_or_missing(directory: Path) -> bool:
     try:
         if (visible := locate(directory)) is None:
             return False
