@@ -22,7 +22,7 @@ from __future__ import annotations
 import hashlib
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import StrEnum
@@ -230,23 +230,22 @@ def _strip_block(text: str, mirror: str = "") -> tuple[str, CreatedFor | None]:
     block = _BLOCK.search(text)
     if block is None:
         return (_without_entry(text, mirror), CreatedFor.TABLE) if _MARK.search(text) else (text, None)
-    created, own_host = CreatedFor(block["made"]), _own_host(block["body"], mirror)
+    created = CreatedFor(block["made"])
+    enclosed = _hosts_in(_parsed_if_valid(block["body"]))
     if _digest(block["body"]) != block["digest"]:
-        return _without_entry(text, own_host), created
+        return _without_entry(text, _own_host(enclosed, mirror)), created
     before, after = text[: block.start()], text[block.end() :]
     # Lines that were appended since need the added newline, and so does a carriage return.
     if created is CreatedFor.LINE_END_AND_TABLE and not after and not before.endswith("\r\n"):
         before = before.removesuffix("\n")
-    _check_removal(text, before + after, own_host)
+    # The removal may repair an invalid file, as when the operator has added a second `server`.
+    if document := _parsed_if_valid(text):
+        _parse_rest(before + after, document, removed=enclosed)
     return before + after, created
 
 
-def _own_host(body: str, mirror: str) -> str:
-    """Return the mirror's URL in a block, which may have an earlier address and the operator's hosts too."""
-    try:
-        hosts = _hosts_in(_parsed(body))
-    except UneditableFileError:
-        return mirror
+def _own_host(hosts: Mapping[str, object], mirror: str) -> str:
+    """Return the mirror among the hosts of an edited block, where it may have an earlier address."""
     lookalikes = (
         url
         for url, table in hosts.items()
@@ -258,41 +257,40 @@ def _own_host(body: str, mirror: str) -> str:
 
 def _without_entry(text: str, url: str) -> str:
     """Return the text without the markers, the empty `server`, and the table and subtables of a host."""
-    _parsed(text)  # table boundaries are unknown in invalid TOML
+    document = _parsed(text)  # table boundaries are unknown in invalid TOML
     kept, offset = [], 0
     for table in find_tables(text):
         if table.host == url:
             kept.append(text[offset : table.start])
             offset = table.end
     rest = _OUR_SERVER.sub("", _MARK.sub("", "".join(kept) + text[offset:]))
-    _check_removal(text, rest, url)
-    if url in _hosts_in(_parsed(rest)):
+    if url in _hosts_in(_parse_rest(rest, document, removed=[url])):
         raise UneditableFileError(
             "the mirror's table cannot be removed from hosts.toml automatically", remedy="remove it by hand"
         )
     return rest
 
 
-def _check_removal(text: str, rest: str, url: str) -> None:
-    """Raise `UneditableFileError` if `text` is valid, and `rest` is invalid or lacks more than one entry."""
-    try:
-        expected = _parsed(text)
-        _hosts_in(expected).pop(url, None)
-    except UneditableFileError:
-        return  # The removal may repair the file, as when the operator has added a second `server`.
+def _parse_rest(rest: str, document: dict[str, Any], *, removed: Container[str]) -> dict[str, Any]:
+    """Parse the text that is left of `document` without the `removed` hosts.
+
+    Raises:
+        UneditableFileError: the text is invalid, or has lost anything else.
+    """
+    others = {url: table for url, table in _hosts_in(document).items() if url not in removed}
     remedy = "remove the mirror's entry by hand, and check the lines below it"
     try:
         result = {"host": {}} | _parsed(rest)
-        _hosts_in(result)
     except UneditableFileError as exc:
         raise UneditableFileError(
             f"the file is valid only with the mirror's entry; without it, {exc.explanation.summary}",
             remedy=remedy,
         ) from exc
-    if not _contains(result, expected, ignored=_BLOCK_KEYS):
+    if not _contains(result, document | {"host": others}, ignored=_BLOCK_KEYS):
         raise UneditableFileError(
             "the file would lose another host or setting along with the mirror's entry", remedy=remedy
         )
+    return result
 
 
 def _contains(value: object, part: object, ignored: frozenset[str] = frozenset()) -> bool:
@@ -380,6 +378,13 @@ def _parsed(text: str) -> dict[str, Any]:
         return parse_toml(text)
     except TextFileError as exc:
         raise UneditableFileError(exc.explanation.summary, remedy=exc.explanation.remedy) from exc
+
+
+def _parsed_if_valid(text: str) -> dict[str, Any]:
+    try:
+        return parse_toml(text)
+    except TextFileError:
+        return {}
 
 
 def _hosts_in(document: dict[str, Any]) -> dict[str, Any]:
