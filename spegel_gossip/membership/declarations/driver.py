@@ -144,7 +144,7 @@ class Declarations:
         now_ms = int(1000 * self._clock.now())
         local_ms = now_ms - int(1000 * purge.age)
         return Purge(
-            purge.version if purge.version <= local_ms + MAX_CLOCK_LEAD_MS else local_ms, local_ms, now_ms
+            purge.version if 0 < purge.version <= local_ms + MAX_CLOCK_LEAD_MS else local_ms, local_ms, now_ms
         )
 
     def restore_purges(self, purged_at_ms: Mapping[str, int]) -> None:

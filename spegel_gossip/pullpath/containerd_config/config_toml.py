@@ -29,8 +29,8 @@ DEFAULT_DIRECTORIES: Final = (Path("/etc/containerd/certs.d"), Path("/etc/docker
 MAX_FILES: Final = 64
 """The maximum number of configuration files to read, including imports."""
 
-MAX_IMPORT_DEPTH: Final = 64
-"""The maximum number of components in the path of an import. Matching a pattern recurses into each."""
+MAX_IMPORT_LENGTH: Final = 512
+"""The maximum length of an import's path. Matching a longer pattern can take seconds or exhaust the stack."""
 
 MAX_FILE_BYTES: Final = 1024 * 1024
 
@@ -273,9 +273,9 @@ def unmounted_imports(files: ConfigFiles, root: Path) -> list[Path]:
 def _imports(file: Path, document: Mapping[str, Any]) -> list[Path]:
     imports = document.get("imports")
     paths = [file.parent / str(pattern) for pattern in imports] if isinstance(imports, list) else []
-    if any("\0" in str(path) or len(path.parts) > MAX_IMPORT_DEPTH for path in paths):
+    if any("\0" in str(path) or len(str(path)) > MAX_IMPORT_LENGTH for path in paths):
         raise TextFileError(
-            f"{file} imports a path with a NUL or over {MAX_IMPORT_DEPTH} components", remedy="correct it"
+            f"{file} imports a path with a NUL or over {MAX_IMPORT_LENGTH} characters", remedy="correct it"
         )
     # Python takes two leading slashes for another root directory.
     return [Path("/", *path.parts[1:]) if path.root == "//" else path for path in paths]
