@@ -10,6 +10,7 @@ from spegel_gossip.membership.declarations.table import (
     AGE_TOLERANCE,
     MAX_PURGES,
     MAX_TOPICS,
+    MAX_VERSION,
     PAUSE,
     PURGE,
     Declaration,
@@ -164,3 +165,26 @@ def test_the_wire_format_is_pinned_and_open_to_new_fields_and_kinds():
 def test_a_malformed_table_is_rejected(value):
     with pytest.raises(DecodeError):
         decode(value)
+
+
+@given(st.integers(0, 2**64 - 1) | st.sampled_from([MAX_VERSION - 1, MAX_VERSION, 2**64 - 1]))
+def test_a_pause_of_any_version_can_be_ended_on_every_node(version):
+    pause = decode([Declaration(PAUSE, version, "z", None)])
+    one, other = DeclarationTable(), DeclarationTable()
+    for table in (one, other):
+        table.receive(pause, 0)
+        assert table.get(PAUSE, 0)
+
+    one.declare(PAUSE, 0, issuer="a", unix_ms=1, now=0)
+    exchange(one, other, 0)
+    other.receive(pause, 0)
+
+    assert one.get(PAUSE, 0) is other.get(PAUSE, 0) is None
+
+
+def test_a_command_that_has_no_version_left_fails_instead_of_being_lost():
+    table = DeclarationTable()
+    table.receive([Declaration(PAUSE, MAX_VERSION, "z", 0)], 0)
+
+    with pytest.raises(TooManyDeclarationsError, match="damaged"):
+        table.declare(PAUSE, None, issuer="a", unix_ms=1, now=0)

@@ -42,8 +42,8 @@ def cleaned(certs: Path, state: Path, port: int, *more: str) -> Iterator[subproc
 def test_cleanup_listens_only_when_done_and_exits_on_a_signal(tmp_path: Path) -> None:
     certs, state = tmp_path / "certs.d", tmp_path / "state"
     certs.mkdir()
-    (state / "deep").mkdir(parents=True)
-    (state / "boot").write_text("1")
+    state.mkdir()
+    (state / "members.json").write_text("1")
     assert run_cli(["hosts", "write", "--hosts-dir", str(certs)]) == 0
     port = free_port()
 
@@ -91,7 +91,7 @@ def test_only_the_daemonsets_deletion_ends_the_wait(monkeypatch):
 def test_keep_hosts_leaves_hosts_files_alone(tmp_path: Path) -> None:
     state = tmp_path / "state"
     state.mkdir()
-    (state / "boot").write_text("1")
+    (state / "members.json").write_text("1")
     port = free_port()
 
     # With --keep-hosts, the hosts directory need not be mounted.
@@ -105,7 +105,7 @@ def test_cleanup_waits_for_a_mirror_with_a_custom_admin_socket(
 ) -> None:
     state, path, port = tmp_path / "state", str(tmp_path / "a.sock"), free_port()
     state.mkdir()
-    (state / "boot").write_text("1")
+    (state / "members.json").write_text("1")
     monkeypatch.setenv("SPEGEL_GOSSIP_ADMIN_SOCKET", path)
 
     with (
@@ -114,9 +114,9 @@ def test_cleanup_waits_for_a_mirror_with_a_custom_admin_socket(
     ):
         admin.settimeout(30)
         admin.accept()[0].close()
-        assert (state / "boot").exists()
+        assert (state / "members.json").exists()
         admin.close()
-        wait_until(lambda: not (state / "boot").exists(), what="the state to be removed")
+        wait_until(lambda: not (state / "members.json").exists(), what="the state to be removed")
 
 
 def test_a_busy_answer_port_is_reported_with_its_flag(tmp_path: Path) -> None:

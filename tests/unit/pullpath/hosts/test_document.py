@@ -11,6 +11,8 @@ from spegel_gossip.pullpath.hosts.document import (
     UneditableFileError,
     WantedMirror,
     add_mirror,
+    is_created_by_mirror,
+    is_first_host,
     is_written_by_spegel,
     lists_mirror,
     mirror_url,
@@ -208,7 +210,8 @@ def test_the_mirror_is_removed_from_a_reencoded_file(encoding: str) -> None:
     assert remove_mirror(COMMENTED.encode(encoding), MIRROR) == (COMMENTED.encode(encoding), None)
 
 
-def test_a_large_file_is_parsed_only_a_few_times(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("line", ['["{0}.cert", "{0}.key"],', '["{0}"]\n,', "'''\n[{0}]\n''',"])
+def test_a_large_file_is_parsed_only_a_few_times(monkeypatch: pytest.MonkeyPatch, line: str) -> None:
     parsed: list[int] = []
 
     def counting(text: str) -> dict[str, object]:
@@ -216,8 +219,8 @@ def test_a_large_file_is_parsed_only_a_few_times(monkeypatch: pytest.MonkeyPatch
         return parse_toml(text)
 
     monkeypatch.setattr(document, "parse_toml", counting)
-    pairs = "".join(f'["{number}.cert", "{number}.key"],\n' for number in range(1000))
-    hosts = "".join(f'[host."https://m{number}.lan"]\n  capabilities = ["pull"]\n' for number in range(1000))
+    pairs = "".join(line.format(number) + "\n" for number in range(200))
+    hosts = "".join(f'[host."https://m{number}.lan"]\n  capabilities = ["pull"]\n' for number in range(200))
     theirs = f"client = [\n{pairs}]\n{hosts}"
     changed = put_into(theirs).replace(b'"resolve"]', b'"resolve"] ', 1)
 
@@ -335,3 +338,95 @@ def test_spegels_files_are_recognised() -> None:
 )
 def test_the_mirror_url_is_reachable_from_the_local_machine(listen: Address, url: str) -> None:
     assert mirror_url(listen) == url
+
+
+@pytest.mark.parametrize("text", [SERVER_ONLY.strip(), "# later"])
+def test_a_host_appended_below_the_block_stays_on_its_own_line(text):
+    appended = put_into(text) + b'[host."https://added"]\n'
+
+    assert remove_mirror(appended, MIRROR)[0] == f'{text}\n[host."https://added"]\n'.encode()
+    assert hosts_of(put_into(appended.decode())) == [MIRROR, "https://added"]
+
+
+def test_a_windows_line_ending_above_the_block_stays_whole():
+    changed = put_into("# later").replace(b"\n", b"\r\n", 1)
+
+    assert remove_mirror(changed, MIRROR)[0] == b"# later\r\n"
+
+
+@pytest.mark.parametrize("has_dial_timeout", [False, True])
+@pytest.mark.parametrize(
+    ("theirs", "mirror"),
+    [
+        ('[host."http://10.0.0.1:5000"]\noverride_path = false\n', MIRROR),
+        ('[host."http://10.0.0.1:5000"]\n', "http://127.0.0.1:5"),
+        ('[host."https://cache"]\noverride_path = false\n', "http://127.0.0.1:5"),
+    ],
+)
+def test_a_host_inserted_between_the_markers_survives(theirs, mirror, has_dial_timeout):
+    ours = put_into(SERVER_ONLY, desired=WantedMirror(mirror=MIRROR, has_dial_timeout=has_dial_timeout))
+    changed = ours.replace(b"[host", f"{theirs}[host".encode())
+
+    assert remove_mirror(changed, mirror)[0].decode() == SERVER_ONLY + theirs
+
+
+@pytest.mark.parametrize(
+    ("content", "reason"),
+    [
+        (put_into(SERVER_ONLY) + SERVER_ONLY.encode(), "valid only with the mirror's entry"),
+        (put_into(SERVER_ONLY) + b"host = 1\n", "would lose"),
+        (b'[host.a.header]\nx = """\n# <<< spegel-gossip\n"""\n', "would lose"),
+        (f'# <<< spegel-gossip\n[host]\n"{MIRROR}" = {{}}\n'.encode(), "by hand"),
+    ],
+)
+def test_a_removal_that_would_damage_the_file_is_refused(content, reason):
+    with pytest.raises(UneditableFileError, match=reason):
+        remove_mirror(content, MIRROR)
+
+
+@pytest.mark.parametrize(
+    ("content", "registry", "server"),
+    [
+        (None, "https://localhost:5000", ""),
+        (None, "http://localhost:5000", "http://localhost:5000"),
+        (b"skip_verify = true\n", "http://registry.lan", ""),
+        (b"[host]\n", "ghcr.io", ""),
+        (b"[host.a]\n", "ghcr.io", None),
+        (add_mirror(None, WISH, {}, is_new_folder=False) + b"[host.a]\n", "ghcr.io", "https://ghcr.io"),
+    ],
+)
+def test_the_fallback_server_stays_the_one_that_containerd_used(content, registry, server):
+    desired = WantedMirror(mirror=MIRROR, registry=RegistryUrl.parse(registry))
+
+    written = add_mirror(content, desired, {}, is_new_folder=False)
+
+    assert tomllib.loads(written.decode()).get("server") == server
+
+
+@pytest.mark.parametrize(
+    ("content", "has_made_file", "has_made_folder"),
+    [
+        (add_mirror(None, WISH, {}, is_new_folder=True), True, True),
+        (add_mirror(None, WISH, {}, is_new_folder=False), True, False),
+        (add_mirror(None, WISH, {}, is_new_folder=True) + b"# mine\n", False, False),
+        (put_into(""), False, False),
+        (b"", False, False),
+        (b"\xff", False, False),
+    ],
+)
+def test_the_mirror_owns_only_what_it_created_and_nobody_added_to(content, has_made_file, has_made_folder):
+    assert is_created_by_mirror(content, with_folder=False) is has_made_file
+    assert is_created_by_mirror(content) is has_made_folder
+    assert is_first_host(content, MIRROR) is (MIRROR.encode() in content)
+
+
+def test_a_reencoded_file_is_emptied_only_if_the_mirror_was_all_of_it():
+    assert remove_mirror(put_into("").decode().encode("utf-16"), MIRROR)[0] == b""
+    assert remove_mirror("".encode("utf-16"), MIRROR)[0] == "".encode("utf-16")
+
+
+@pytest.mark.parametrize(
+    "text", [f"ca = 'a'\n{SPEGEL}", f"{SPEGEL}ca = 'a'\n", SPEGEL.replace("200ms", "1s")]
+)
+def test_a_file_with_a_setting_that_spegel_never_writes_is_not_spegels(text):
+    assert not is_written_by_spegel(text.encode())

@@ -1,11 +1,14 @@
 import json
 import os
 import resource
+import socket
 import stat
 import subprocess
 import sys
 import threading
+import tomllib
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -52,6 +55,7 @@ SHAPES: dict[str, dict[str, bytes]] = {
         "_default/hosts.toml": b"[host.'http://10.0.0.7:30020']\ndial_timeout = '200ms'\n",
     },
     "what cannot be read": {"docker.io/hosts.toml": b"[host", "ghcr.io/hosts.toml": b"\xff"},
+    "an empty file": {"docker.io/hosts.toml": b""},
     "many": {f"r{number}.lan_5000_/hosts.toml": THEIRS for number in range(5)},
 }
 
@@ -185,6 +189,7 @@ def test_symlinks_are_not_modified(config: HostsConfig, name: str, tmp_path: Pat
     elsewhere = tmp_path.parent / f"{tmp_path.name}-elsewhere"
     elsewhere.mkdir()
     (elsewhere / "hosts.toml").write_bytes(THEIRS)
+    (elsewhere / ".hosts.toml.spegel-gossip").touch()
     link = config.hosts_dir.first / name
     link.parent.mkdir(exist_ok=True)
     link.symlink_to(elsewhere if name == "docker.io" else elsewhere / "hosts.toml")
@@ -192,8 +197,9 @@ def test_symlinks_are_not_modified(config: HostsConfig, name: str, tmp_path: Pat
     _, entries = write_hosts(config)
 
     assert [entry.state for entry in entries] == [HostsState.CURRENT, HostsState.FOREIGN]
+    assert entries[1].obstacle
     assert link.is_symlink()
-    assert (elsewhere / "hosts.toml").read_bytes() == THEIRS
+    assert tree(elsewhere) == {"hosts.toml": THEIRS, ".hosts.toml.spegel-gossip": b""}
 
 
 def test_an_oversized_file_is_not_modified(config: HostsConfig) -> None:
@@ -242,6 +248,9 @@ def test_the_folder_limit_never_skips_folders_silently(
         write_hosts(config)
 
     assert not (config.hosts_dir.first / "_default").exists()
+    (config.hosts_dir.first / "r0.lan").rmdir()
+    make(config.hosts_dir.first, {"a-file": b"", ".spegel-gossip.quay.io/hosts.toml": b""})
+    assert len(disk.read_folders(config.hosts_dir.first)) == 4
 
 
 def test_a_missing_directory_is_a_config_error(config: HostsConfig) -> None:
@@ -451,3 +460,85 @@ def test_a_step_planned_for_outdated_content_is_not_applied(
         apply(step_in(config.hosts_dir.first / "docker.io"))
 
     assert tree(config.hosts_dir.first) == {"docker.io": None, "docker.io/hosts.toml": THEIRS}
+
+
+@pytest.mark.parametrize(
+    ("host", "is_forwarded", "error", "timeout"),
+    [
+        ("127.0.0.1", False, ConnectionRefusedError, None),
+        ("127.0.0.1", False, TimeoutError, "200ms"),
+        ("127.0.0.1", True, ConnectionRefusedError, "200ms"),
+        ("192.0.2.1", False, ConnectionRefusedError, "200ms"),
+    ],
+)
+def test_a_dial_timeout_is_written_only_where_connections_may_be_dropped(
+    config, monkeypatch, host, is_forwarded, error, timeout
+):
+    def connect(*_):
+        raise error
+
+    monkeypatch.setattr(socket, "create_connection", connect)
+    config = replace(config, mirror=Address(host, 29500), is_forwarded=is_forwarded)
+
+    (change,), _ = write_hosts(config)
+
+    assert tomllib.loads(change.file.read_text())["host"][config.mirror_url].get("dial_timeout") == timeout
+
+
+def test_only_a_change_that_puts_the_mirror_first_counts_as_adding_it(config):
+    (created,), _ = write_hosts(config)
+    (updated,), _ = write_hosts(replace(config, is_forwarded=True))
+    (removed,), _ = remove_hosts(config)
+
+    assert [one.adds(config.mirror_url) for one in (created, updated, removed)] == [True, False, False]
+    assert not removed.adds("http://127.0.0.1:5")
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+@pytest.mark.parametrize("lost", [(), ("# >>>",), ("# <<<",), ("# >>>", "# <<<")])
+def test_a_pause_removes_an_entry_while_it_has_a_marker(config, tmp_path, lost, encoding):
+    make(tmp_path, {"_default/hosts.toml": THEIRS})
+    (change,), _ = write_hosts(config)
+    lines = change.file.read_text().splitlines(keepends=True)
+    change.file.write_text("".join(line for line in lines if not line.startswith(lost)), encoding)
+    (tmp_path / "empty.lan").mkdir()
+
+    assert remove_hosts(config, marked_only=True)[1] == {}
+    assert (config.mirror_url in change.file.read_text(encoding)) == (len(lost) == 2)
+    remove_hosts(config)
+    assert change.file.read_text(encoding) == THEIRS.decode()
+
+
+@pytest.mark.parametrize("content", [b"# <<< spegel-gossip\n[", b'[host."http://127.0.0.1:29500"'])
+def test_removal_reports_an_invalid_file_with_any_trace_of_the_mirror(config, tmp_path, content):
+    make(tmp_path, {"a.lan/hosts.toml": content})
+
+    assert list(remove_hosts(config)[1]) == [tmp_path / "a.lan/hosts.toml"]
+
+
+def test_a_generated_file_survives_if_a_host_was_added(config):
+    (change,), _ = write_hosts(config)
+    change.file.write_text(change.file.read_text() + "[host.a]\n")
+
+    remove_hosts(config)
+
+    assert change.file.read_text() == "[host.a]\n"
+
+
+def test_recovery_never_deletes_or_replaces_a_foreign_file(config, tmp_path):
+    both = {".spegel-gossip.b.lan/hosts.toml": THEIRS, "b.lan/ca.crt": b"ca"}
+    make(tmp_path, {".spegel-gossip.a.lan/hosts.toml": THEIRS, **both})
+
+    remove_hosts(config)
+
+    assert tree(tmp_path).items() >= {"a.lan/hosts.toml": THEIRS, **both}.items()
+
+
+def test_a_folder_that_appears_during_its_creation_is_not_replaced(tmp_path, monkeypatch):
+    folder = tmp_path / "a.lan"
+    monkeypatch.setattr(disk, "sync_directory", lambda _: folder.mkdir(exist_ok=True))
+
+    with pytest.raises(ConcurrentChangeError):
+        apply(WriteFile(folder, b"ours", None))
+
+    assert tree(folder) == {}

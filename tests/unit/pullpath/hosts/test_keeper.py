@@ -1,3 +1,4 @@
+import errno
 import os
 import shutil
 import time
@@ -7,10 +8,11 @@ from pathlib import Path
 import pytest
 import trio
 
-from spegel_gossip.pullpath.hosts.files import HostsConfig
+from spegel_gossip.pullpath.hosts.files import HostsConfig, write_hosts
 from spegel_gossip.pullpath.hosts.keeper import CONFLICT_REPAIRS, HostsKeeper
 from spegel_gossip.pullpath.hosts.settling import NEW_FOLDER_GRACE, REMOVAL_GRACE
 from spegel_gossip.pullpath.hosts.values import ConfigPath
+from spegel_gossip.pullpath.hosts.watch import POLL_INTERVAL
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Level
 
@@ -230,3 +232,34 @@ async def test_writes_that_do_not_undo_a_repair_are_no_conflict(tmp_path, keeper
                 await trio.sleep(EVERY_MILLISECOND)
 
     assert [one.level for one in keeper.findings()] == [Level.OK]
+
+
+async def test_a_file_that_a_pause_cannot_restore_is_left_alone_and_reported(tmp_path, nursery):
+    config = HostsConfig(hosts_dir=ConfigPath((tmp_path,)), mirror=MIRROR)
+    (change,), _ = write_hosts(config)
+    text = f"skip_verify = true\n{change.file.read_text()}skip_verify = true\n"
+    change.file.write_text(text)
+    keeper = HostsKeeper(config, is_paused=lambda: True)
+
+    await nursery.start(keeper.run)
+
+    (finding,) = keeper.findings()
+    assert finding.level is Level.WARN
+    assert str(change.file) in finding.summary
+    assert change.file.read_text() == text
+
+
+async def test_a_failed_write_does_not_trigger_its_own_retry(tmp_path, nursery, monkeypatch):
+    attempts = []
+
+    def fail(descriptor):
+        attempts.append(descriptor)
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(os, "fsync", fail)
+    began_at = trio.current_time()
+    await nursery.start(HostsKeeper(HostsConfig(hosts_dir=ConfigPath((tmp_path,)), mirror=MIRROR)).run)
+
+    await trio.sleep(POLL_INTERVAL / 2)
+
+    assert 1 <= len(attempts) <= 1 + (trio.current_time() - began_at) / POLL_INTERVAL

@@ -19,7 +19,7 @@ def configure(directory, size):
 
 
 def test_a_file_that_our_block_takes_past_the_limit_is_restored(tmp_path):
-    file, config = configure(tmp_path, MAX_EDITED_BYTES - 1)
+    file, config = configure(tmp_path, MAX_EDITED_BYTES)
     before = file.read_bytes()
 
     _, entries = write_hosts(config)
@@ -33,6 +33,7 @@ def test_a_file_too_large_to_read_is_reported_on_removal(tmp_path):
     file, config = configure(tmp_path, MAX_READ_BYTES + 1)
 
     assert list(remove_hosts(config)[1]) == [file]
+    assert list(remove_hosts(config, marked_only=True)[1]) == [file]
 
 
 async def test_without_inotify_the_files_are_polled_and_doctor_warns(tmp_path, nursery, monkeypatch):

@@ -11,6 +11,7 @@ from spegel_gossip.pullpath.hosts.plan import (
     RemoveFile,
     WriteFile,
     describe,
+    hides,
     is_registry_folder,
     plan_remove,
     plan_write,
@@ -198,3 +199,38 @@ def test_a_file_in_which_the_operator_lists_the_mirror_is_current() -> None:
 
     assert entry.state is HostsState.CURRENT
     assert "already lists" in entry.note
+
+
+@pytest.mark.parametrize(
+    ("folder", "later", "is_hidden"),
+    [
+        ("_default", ["ghcr.io"], True),
+        ("_default", ["_backup"], False),
+        ("ghcr.io", ["_default"], True),
+        ("ghcr.io", ["quay.io"], False),
+        ("registry.lan:5000", ["registry.lan_5000_"], True),
+    ],
+)
+def test_a_folder_hides_the_later_folders_that_apply_to_its_registries(folder, later, is_hidden):
+    assert hides(folder, later) is is_hidden
+
+
+@pytest.mark.parametrize(
+    ("folder", "is_kept"), [(OURS, False), (Folder(NEW_FOLDER, {"ca": ["ca.crt"]}), True), (Folder(), True)]
+)
+def test_a_folder_that_only_the_mirror_uses_is_replaced_by_the_default(folder, is_kept):
+    assert ("ghcr.io" in wanted_names((), {"ghcr.io": folder})) is is_kept
+
+
+def test_the_default_folder_never_names_one_registry_as_its_server():
+    assert wanted((HUB,), beneath({"_default": FOREIGN})) == {DIRECTORY / "_default": WISH}
+
+
+def test_each_row_says_why_its_folder_lacks_the_mirror():
+    seen = beneath({"docker.io": Folder(), "a.lan_1_": FOREIGN, "a.lan:1": FOREIGN})
+
+    empty, unlisted, hidden = describe(MIRROR, wanted((HUB,), seen), [DIRECTORY], seen)
+
+    assert empty.state is HostsState.MISSING
+    assert "is not mirrored" in unlisted.note
+    assert f"reads {DIRECTORY}/a.lan_1_ instead" in hidden.note
