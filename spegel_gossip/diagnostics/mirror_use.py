@@ -188,10 +188,10 @@ class MirrorUse:
         else:
             remedy = self._configuration.bypass_remedy()
             if self._config.is_behind_host_port:
-                remedy = f"{host_port_remedy(self._config.mirror)}; if it is served, {remedy}"
+                remedy = f"{host_port_remedy(self._config)}; if it is served, {remedy}"
             elif self._config.mirror != self._config.registry_listen:
                 remedy += f"; check that this node can connect to the mirror at {self._config.mirror}"
-            remedy += "; `ctr` uses the mirror only with --hosts-dir"
+            remedy += "; `ctr` uses the mirror only as `ctr images pull --hosts-dir`"
         return Check.HOSTS_READ.fail(
             f"{self._runtime} is bypassing the mirror: it pulled "
             f"{format_names([str(bypass.name) for bypass in bypasses])} without any request to the mirror",

@@ -204,6 +204,9 @@ class PullProof:
             connected.set()
 
         host = urlsplit(mirror_url(self._config.registry_listen)).hostname or ""
+        if self._config.is_behind_host_port and is_loopback(host):
+            # containerd cannot reach the loopback interface of a pod.
+            host = self._config.advertise_address or host
         async with trio.open_nursery() as nursery:
             (listener,) = await nursery.start(partial(trio.serve_tcp, hang_up, 0, host=host))
             yield Address(host, listener.socket.getsockname()[1]), connected
@@ -222,7 +225,7 @@ class PullProof:
             summary = f"{BYPASSED}: a test pull went straight to its registry"
             remedy = "check containerd's config_path"
             if self._config.is_behind_host_port:
-                remedy = f"{host_port_remedy(self._config.mirror)}; if it is served, {remedy}"
+                remedy = f"{host_port_remedy(self._config)}; if it is served, {remedy}"
             evidence.failures.append(Check.HOSTS_READ.fail(summary, remedy))
         elif error and (error.problem in _NO_VERDICT or not was_requested):
             evidence.doubts[DEFAULT_FOLDER] = error.detail

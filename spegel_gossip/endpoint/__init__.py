@@ -7,6 +7,7 @@ In the order in which a request passes through:
 
 server      receives requests, and sends the responses
 mirror      takes a request through test pulls, logins and the pause, and declines a miss
+logins      asks containerd for the pull secret, under the policy `login`
 host_port   in a pod, refuses clients outside the node
 hooks       the other parts of the node that the mirror consults first
 clients     tells which clients can fall back to the registry

@@ -25,6 +25,7 @@ from spegel_gossip.net.http.connection import Exchange
 from spegel_gossip.net.routes import IpAddress, IpNetwork
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.swim.address import Address
+from spegel_gossip.util.bounded import BoundedTable
 
 log = structlog.get_logger(__name__)
 
@@ -32,9 +33,15 @@ SOURCE_TEST_INTERVAL: Final = 30.0
 """Seconds between the test pulls that requests from unknown addresses can cause."""
 
 SOURCE_TEST_TIMEOUT: Final = 2.0
-"""Seconds for which one such request waits for the test."""
+"""Seconds for which such requests wait for the test."""
 
 REFUSAL_LOG_INTERVAL: Final = 60.0
+
+PEER_SOURCE_TTL: Final = 600.0
+"""Seconds for which the source address of a peer's latest request counts as evidence of masquerading."""
+
+MAX_PEER_SOURCES: Final = 64
+"""Peers whose source address is remembered. At the limit, the peer with the oldest request is forgotten."""
 
 _REPOSITORY: Final = "spegel-gossip"
 
@@ -68,6 +75,8 @@ class HostPortGuard:
         self._is_paused = is_paused
         self._containerd_address: IpAddress | None = None
         self._expected: dict[str, _ExpectedRequest] = {}
+        self._peer_sources: BoundedTable[str, tuple[str, float]] = BoundedTable(MAX_PEER_SOURCES)
+        self._testing = trio.Lock()
         self._tested_at = -math.inf
         self._logged_at = -math.inf
 
@@ -124,15 +133,29 @@ class HostPortGuard:
                 await stream.receive_some()
         return expected.source is not None and self._is_node(expected.source)
 
+    def record_peer(self, name: str, source: Address) -> None:
+        """Record the source address of an authenticated request from another node's mirror."""
+        self._peer_sources[name] = source.host, trio.current_time()
+
+    def masqueraded_peers(self) -> list[str]:
+        """Return the peers whose latest request arrived from one of this node's addresses."""
+        return sorted(
+            name
+            for name, (host, seen_at) in self._peer_sources.items()
+            if trio.current_time() - seen_at < PEER_SOURCE_TTL and self._is_node(ipaddress.ip_address(host))
+        )
+
     def _is_node(self, source: IpAddress) -> bool:
         return source in self._node_addresses or source == self._containerd_address
 
     async def _test_if_due(self) -> None:
-        if trio.current_time() < self._tested_at + SOURCE_TEST_INTERVAL:
-            return
-        self._tested_at = trio.current_time()
-        with trio.move_on_after(SOURCE_TEST_TIMEOUT), suppress(PullFailedError):
-            await self.find_containerd()
+        """Wait for the running test, or run a test if one is due. A paused mirror keeps its test due."""
+        async with self._testing:
+            if self._is_paused() or trio.current_time() < self._tested_at + SOURCE_TEST_INTERVAL:
+                return
+            self._tested_at = trio.current_time()
+            with trio.move_on_after(SOURCE_TEST_TIMEOUT), suppress(PullFailedError):
+                await self.find_containerd()
 
     @contextmanager
     def _until_requested(self) -> Iterator[_ExpectedRequest]:

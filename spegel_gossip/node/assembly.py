@@ -145,7 +145,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         clock=clock,
     )
     readiness = make_readiness(config, store, membership)
-    guard = make_host_port_guard(config, storage.containerd, routing.declarations.is_paused)
+    guard = make_host_port_guard(config, storage.containerd, routing.declarations.is_paused, wire.requested)
     admits = None if guard is None else guard.admits
     registry = RegistryServer(registry_listener, mirror, health=readiness.check, pump=pump, admits=admits)
 

@@ -20,10 +20,12 @@ from spegel_gossip.ledger.pulls import Ledger
 from spegel_gossip.membership.clock import ClusterClock
 from spegel_gossip.membership.gossip.joining import Joiner
 from spegel_gossip.net.routes import default_gateways
+from spegel_gossip.net.wire.server import PeerRequest
 from spegel_gossip.node.resolution import (
     ResolutionParts,
 )
 from spegel_gossip.node.routing import RoutingParts, needs_reach
+from spegel_gossip.node.signals import Signal
 from spegel_gossip.node.storage import (
     StorageParts,
     settle_downloads,
@@ -110,17 +112,28 @@ def make_pull_proof(
 
 
 def make_host_port_guard(
-    config: NodeConfig, containerd: ContainerdStore | None, is_paused: Callable[[], bool]
+    config: NodeConfig,
+    containerd: ContainerdStore | None,
+    is_paused: Callable[[], bool],
+    peer_requests: Signal[[PeerRequest]],
 ) -> HostPortGuard | None:
     if not config.is_behind_host_port:
         return None
     addresses = default_gateways()
     if config.host_address is not None:
         addresses.append(ip_address(config.host_address))
-    return HostPortGuard(
+    guard = HostPortGuard(
         config.mirror,
         node_addresses=addresses,
         other_clients=config.registry_clients,
         puller=None if containerd is None else containerd.puller,
         is_paused=is_paused,
     )
+
+    def record_peer(request: PeerRequest) -> None:
+        # A mirror can reach itself through a Service, and a node always masquerades such hairpin traffic.
+        if request.sender != config.node_name:
+            guard.record_peer(request.sender, request.address)
+
+    peer_requests.connect(record_peer)
+    return guard

@@ -19,7 +19,7 @@ from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.credentials import Credentials
 from spegel_gossip.net.wire.datagrams import Datagrams
 from spegel_gossip.net.wire.keyring import load_keyring
-from spegel_gossip.net.wire.server import PeerServer
+from spegel_gossip.net.wire.server import PeerRequest, PeerServer
 from spegel_gossip.net.wire.sockets import PeerSockets
 from spegel_gossip.net.wire.tls import PeerTls
 from spegel_gossip.node.advertising import AddressSelector
@@ -41,6 +41,7 @@ class WireParts:
     datagrams: Datagrams
     server: PeerServer
     client: PeerClient
+    requested: Signal[[PeerRequest]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -124,12 +125,14 @@ def _make_wire(
         accepts_plaintext=config.plaintext,
     )
     tls = None if config.peer_tls is None else PeerTls(config.peer_tls)
+    requested = Signal[[PeerRequest]]()
     return WireParts(
         credentials,
         tls,
         Datagrams(peers.udp, credentials),
-        PeerServer(peers.tcp, credentials, clock=machine.wall_clock, tls=tls),
+        PeerServer(peers.tcp, credentials, clock=machine.wall_clock, tls=tls, on_request=requested),
         PeerClient(credentials, clock=machine.wall_clock, tls=tls, on_unreachable=on_unreachable),
+        requested,
     )
 
 

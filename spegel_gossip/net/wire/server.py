@@ -121,8 +121,13 @@ class PeerServer:
         clock: Callable[[], float],
         tls: PeerTls | None = None,
         limits: Limits = LIMITS,
+        on_request: Callable[[PeerRequest], None] = lambda _: None,
     ) -> None:
-        """The server closes `listener` when it stops. `clock` returns the Unix time in seconds."""
+        """The server closes `listener` when it stops. `clock` returns the Unix time in seconds.
+
+        `on_request` sees each authenticated request before its handler does.
+        """
+        self._on_request = on_request
         self._credentials = credentials
         self._verifier = RequestVerifier(credentials, clock)
         self._sealer = BodySealer(credentials)
@@ -177,6 +182,7 @@ class PeerServer:
         peer_request = PeerRequest(
             request.method, path, request.query(), request.headers, body, sender, address
         )
+        self._on_request(peer_request)
         try:
             await handler(peer_request, responder)
         except DecodeError as exc:

@@ -1,6 +1,7 @@
 """A mirror in a pod's network serves its own node and no other machine, however the port is forwarded."""
 
 import http.client
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from itertools import count
 
@@ -15,10 +16,12 @@ from lab.registry import HOST
 
 CONTAINERD_VERSIONS = BOTH
 IS_STOCK = True
-NODES = 1
+NODES = 2
 
 POD = "10.42.0.2"
 GATEWAY = "10.42.0.1"
+POD_V6 = "fd42::2"
+GATEWAY_V6 = "fd42::1"
 SECOND_ADDRESS = "10.88.0.1"
 LOOPBACK = f"127.0.0.1:{MIRROR_PORT}"
 FORWARD = f"-p tcp --dport {MIRROR_PORT} -j DNAT --to-destination {POD}"
@@ -29,7 +32,7 @@ class MirrorPod:
     """A network namespace behind a node, whose network plugin ignores a hostPort's `hostIP`."""
 
     def __init__(self, lab):
-        (self.node,) = lab.nodes
+        self.node, self.neighbour = lab.nodes
         self.namespace = Namespace(lab.network, "pod", POD)
         self._lab = lab
 
@@ -48,6 +51,11 @@ class MirrorPod:
             f"route add default via {GATEWAY}",
         ):
             self.namespace.run("ip", *command.split())
+
+    def add_ipv6(self):
+        self.on_node(f"ip address add {GATEWAY_V6}/64 dev pod nodad")
+        self.namespace.run("ip", "address", "add", f"{POD_V6}/64", "dev", "eth0", "nodad")
+        self.namespace.run("ip", "route", "add", "default", "via", GATEWAY_V6)
 
     def on_node(self, command):
         self.node.namespace.run(*command.split())
@@ -129,6 +137,19 @@ def test_only_the_node_is_served_when_it_reaches_the_pod_from(pod, outsider, sou
 
 
 @pytest.mark.matrix
+def test_requests_that_arrive_together_from_an_unknown_address_of_the_node_are_all_served(pod):
+    pod.start()
+    pod.wait_failure("nothing serves its hostPort")
+    path, size = pod.pull_layer()
+    pod.serve_host_port(SECOND_ADDRESS)
+
+    with ThreadPoolExecutor(6) as pool:
+        sizes = list(pool.map(lambda _: read(pod.node.namespace, "127.0.0.1", path), range(6)))
+
+    assert sizes == [size] * 6
+
+
+@pytest.mark.matrix
 def test_a_listed_client_is_served(pod, outsider):
     pod.serve_host_port()
     pod.start(f"--registry-client={outsider.address}")
@@ -146,6 +167,50 @@ def test_doctor_fails_while_the_network_makes_other_machines_look_like_the_node(
 
     pod.on_node(f"iptables -t nat -D PREROUTING {FORWARD}")
     assert pod.failures() == []
+
+
+def test_doctor_fails_once_the_node_masquerades_what_it_routes_to_the_pod(pod):
+    neighbour = pod.neighbour
+    pod.on_node("iptables -t nat -F")
+    pod.on_node(f"iptables -t nat -A POSTROUTING -o eth0 ! -d {neighbour.address} -j MASQUERADE")
+    neighbour.namespace.run("ip", "route", "replace", POD, "via", pod.node.address)
+    neighbour.namespace.run("iptables", "-A", "INPUT", "-s", POD, "-j", "ACCEPT")
+    pod.serve_host_port()
+    pod.start()
+    neighbour.start(seeds=[POD])
+    pod.node.wait_members(pod.node.name, neighbour.name)
+    path, size = pod.pull_layer()
+    assert (read(neighbour.namespace, POD, path), pod.failures()) == (None, [])
+
+    pod.on_node("iptables -t nat -A POSTROUTING -o pod -j MASQUERADE")
+    neighbour.restart()  # The rule applies only to new connections.
+
+    assert read(neighbour.namespace, POD, path) == size
+    pod.wait_failure("this node masquerades them")
+
+
+@pytest.mark.matrix
+def test_doctor_names_a_listener_on_ipv6_alone_and_its_remedy_works(pod, outsider):
+    pod.add_ipv6()
+    pod.serve_host_port()
+    ipv6_first = (
+        f"--advertise-address={POD_V6}",
+        f"--registry-listen=[{POD_V6}]:{MIRROR_PORT}",
+        f"--host-address={GATEWAY_V6}",
+    )
+    pod.start(*ipv6_first)
+    pod.wait_failure("listens only on its pod's IPv6 address")
+    (failure,) = pod.failures()
+    (flag,) = (word for word in failure["remedy"].split() if word.startswith("--"))
+
+    pod.node.stop()
+    pod.start(*ipv6_first, flag)
+    path, size = pod.pull_layer()
+
+    assert read(pod.node.namespace, "127.0.0.1", path) == size
+    assert read(outsider, pod.node.address, path) is None
+    assert pod.failures() == []
+    pod.node.cli("doctor", "--pull")
 
 
 @pytest.mark.parametrize(
