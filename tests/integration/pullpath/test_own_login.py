@@ -4,10 +4,11 @@ from types import SimpleNamespace
 import pytest
 import trio
 
+from spegel_gossip.endpoint.resolve.outages.evidence import IDLE_TIMEOUT
 from spegel_gossip.probes.login import NO_LOGIN, UNREADABLE_LOGIN, LoginIdentity, login_key
 from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.pullpath.own_login import OwnLogins
-from spegel_gossip.pullpath.refusals import Refusals
+from spegel_gossip.pullpath.refusals import REFUSAL_TTL, Refusals
 from spegel_gossip.swim.address import Address
 
 SECRET = LoginIdentity(login_key("docker.io", b"user", "pässword".encode(), None))
@@ -18,18 +19,18 @@ PLAIN = 'username = "user"\npassword = "pässword"\n'
 
 @pytest.fixture
 def node(tmp_path):
-    def start(config, hosts="", *, unseen=""):
+    def start(config, hosts="", *, unseen="", has_cri=True, port=29500, **path):
         (folder := tmp_path / "certs.d" / "docker.io").mkdir(parents=True, exist_ok=True)
-        (folder / "hosts.toml").write_text(f'{hosts}\n[host."http://127.0.0.1:29500"]\n')
+        (folder / "hosts.toml").write_text(f'{hosts}\n[host."http://127.0.0.1:{port}"]\n')
         (tmp_path / "config.toml").write_text(f"version = 3\n{config}", encoding="utf-8")
         (tmp_path / "socket").touch()
-        known = SimpleNamespace(has_cri=True, release=(2, 1), unseen=unseen, known=None, exported_path="")
+        known = SimpleNamespace(has_cri=has_cri, release=(2, 1), unseen=unseen, known=None, exported_path="")
         return OwnLogins(
             PullPath(
                 hosts_dirs=[folder.parent],
                 mirror=Address("127.0.0.1", 29500),
                 containerd_address=tmp_path / "socket",
-                configuration=lambda: known,
+                **{"configuration": lambda: known} | path,
             )
         )
 
@@ -43,6 +44,8 @@ def node(tmp_path):
         (HUB + 'Username = "user"\nPassword = "pässword"\nauth = "ignored"', SECRET),
         (HUB + 'auth = "dXNlcjpww6Rzc3dvcmQ="', SECRET),
         (f'[{TABLE}.auths."https://registry-1.docker.io"]\n{PLAIN}', SECRET),
+        (f'[{TABLE}.auths."registry-1.docker.io"]\n{PLAIN}', SECRET),
+        (HUB + 'identitytoken = "t"', LoginIdentity(login_key("docker.io", None, None, b"t"))),
         (f'[{TABLE}.configs."docker.io".auth]\n{PLAIN}', NO_LOGIN),  # containerd looks up the host
         (f'[{TABLE}.headers]\nX-Site = ["a"]', NO_LOGIN),
         (HUB + "username = 5", UNREADABLE_LOGIN),
@@ -54,12 +57,18 @@ async def test_every_spelling_of_a_login_is_the_pull_secret_with_that_content(no
     assert await node(config).of("docker.io") == login
 
 
-async def test_whatever_else_may_authorize_a_pull_makes_another_login(node):
-    headers = "", '[header]\nauthorization = "Basic a"', '[header]\nauthorization = "Basic b"'
+async def test_whatever_else_may_authorize_a_pull_makes_another_login(node, tmp_path):
+    (tmp_path / "client.pem").write_text("a certificate")
+    headers = (
+        "",
+        f'client = "{tmp_path}/client.pem"',
+        '[header]\nauthorization = "Basic a"',
+        '[header]\nauthorization = "Basic b"',
+    )
 
     logins = {await node(config, one).of("docker.io") for config in ("", HUB + PLAIN) for one in headers}
 
-    assert len(logins - {UNREADABLE_LOGIN}) == 6
+    assert len(logins - {UNREADABLE_LOGIN}) == 8
 
 
 async def test_an_api_key_is_no_login_but_binds_the_grants_of_secrets(node):
@@ -96,6 +105,62 @@ async def test_a_file_that_containerd_may_not_have_read_gives_no_login(node, tmp
     os.utime(tmp_path / "config.toml", (2**32, 2**32))
 
     assert [await one.of("docker.io") for one in (running, restarted)] == [SECRET, UNREADABLE_LOGIN]
+
+
+async def test_a_new_login_counts_once_containerd_has_restarted(node, tmp_path):
+    logins = node("")
+    assert await logins.of("docker.io") == NO_LOGIN
+
+    node(HUB + PLAIN)
+    for file in ("config.toml", "socket"):
+        os.utime(tmp_path / file, (2**32, 2**32))
+
+    assert await logins.of("docker.io") == SECRET
+
+
+@pytest.mark.parametrize(
+    ("situation", "login", "are_grants_shared"),
+    [
+        ({"has_cri": False}, NO_LOGIN, True),
+        ({"configuration": None}, NO_LOGIN, True),
+        ({"configuration": lambda: None}, UNREADABLE_LOGIN, True),
+        ({"unseen": "an import"}, UNREADABLE_LOGIN, True),
+        ({"port": 1}, UNREADABLE_LOGIN, False),
+        ({"port": 1, "has_cri": False}, UNREADABLE_LOGIN, True),
+    ],
+    ids=["no CRI", "Docker", "CRI unknown", "unseen import", "hosts unknown", "no list of hosts"],
+)
+async def test_cris_login_counts_only_where_pulls_are_known_to_use_it(
+    node, situation, login, are_grants_shared
+):
+    found = await node(HUB + PLAIN, **situation).of("docker.io")
+
+    assert (found, found.host_key == "") == (login, are_grants_shared)
+
+
+@pytest.mark.parametrize(
+    ("was_refused", "pause", "expected"),
+    [(False, 1, 3), (False, IDLE_TIMEOUT, 1), (True, REFUSAL_TTL - 1, 0), (True, REFUSAL_TTL, 1)],
+)
+async def test_a_login_is_tested_in_parallel_only_soon_after_a_test_without_a_refusal(
+    autojump_clock, was_refused, pause, expected
+):
+    refusals, tests, verdicts = Refusals(), [], []
+
+    async def ask(is_refused):
+        async def test():
+            tests.append(await trio.sleep(0.25))
+            return is_refused
+
+        verdicts.append(await refusals.is_refused("registry", "key", test, do_guests_fail=False))
+
+    await ask(was_refused)
+    await trio.sleep_until(pause)
+    async with trio.open_nursery() as pods:
+        for _ in range(3):
+            pods.start_soon(ask, True)
+
+    assert (len(tests) - 1, verdicts) == (expected, [was_refused, True, True, True])
 
 
 async def test_pods_that_retry_together_cost_one_refusal_until_something_changes(autojump_clock):

@@ -2,6 +2,7 @@
 
 import trio
 
+from fakes.memory_facts import MemoryFacts
 from fakes.memory_store import MemoryStore
 from lab import images
 from spegel_gossip.endpoint.manifests import Manifests
@@ -22,33 +23,20 @@ ROOT = Digest.parse(_IMAGE.root.digest)
 LAYER = Digest.parse(_IMAGE.blobs[1].digest)
 
 
-class _Facts(dict):
-    own, known, publish = dict.get, dict.get, dict.__setitem__
-    hold = release = staticmethod(lambda _topic: None)
-
-    def withdraw(self, key):
-        self.pop(key, None)
-
-    def shared(self, topic):
-        return [(key, fact) for key, fact in self.items() if key.topic == topic]
-
-    async def lookup(self, key):
-        return self.get(key)
-
-
 def _wall_clock():
     return 1e9 + trio.current_time()
 
 
 class LoneResolver:
-    def __init__(self, config=None, *, probe, endpoints_of, second_opinion, logins=None):
-        self._store, self._sources = MemoryStore(), set()
-        self._store.add_blob(_IMAGE.root.head)
-        self._manifests = Manifests(store=self._store, fetcher=None)
+    def __init__(self, config=None, *, probe, endpoints_of, second_opinion, logins=None, filters=()):
+        self.is_declared_down = self.is_paused = False
+        self.store, self._sources = MemoryStore(), set()
+        self.store.add_blob(_IMAGE.root.head)
+        self.manifests = Manifests(store=self.store, fetcher=None)
         catalog = Catalog(
-            store=self._store,
+            store=self.store,
             router=None,
-            facts=_Facts(),
+            facts=MemoryFacts(),
             pull_sources=self._pull_sources,
             platform=Platform("linux", "amd64"),
             wall_clock=_wall_clock,
@@ -57,12 +45,15 @@ class LoneResolver:
         )
         upstreams = Upstreams(
             ProbeRunner(probe, endpoints_of, catalog.facts, catalog.cluster_ms, logins),
-            is_declared_down=lambda _: False,
+            is_declared_down=lambda _: self.is_declared_down,
             second_opinion=second_opinion,
-            is_paused=lambda: False,
+            is_paused=lambda: self.is_paused,
         )
         self.resolver = Resolver(
-            catalog=catalog, upstreams=upstreams, filters=ContentFilter(), config=config or RegistryConfig()
+            catalog=catalog,
+            upstreams=upstreams,
+            filters=ContentFilter.make(filters),
+            config=config or RegistryConfig(),
         )
 
     async def _pull_sources(self, _digest):
@@ -79,19 +70,19 @@ class LoneResolver:
 
     async def import_image(self, name):
         for blob in _IMAGE.blobs:
-            self._store.add_blob(blob.head)
+            self.store.add_blob(blob.head)
         await self.resolver.on_content(ImageChanged(name, ROOT, _wall_clock(), is_imported=True))
 
     async def is_resolved_by_cluster(self, name, *, may_hang=False, login=None):
         """Send the first request of a pull."""
         try:
-            await self.resolver.resolve(name, self._manifests, may_hang=may_hang, login=login)
+            await self.resolver.resolve(name, self.manifests, may_hang=may_hang, login=login)
         except (DeferredToRegistryError, RegistryDownError):
             return False
         return True
 
     async def fetch_manifest(self, name):
-        await self.resolver.fetch_manifest(pinned(name, ROOT), ROOT, self._manifests)
+        await self.resolver.fetch_manifest(pinned(name, ROOT), ROOT, self.manifests)
 
     async def finish_pull(self, name):
         await self.resolver.on_content(ImageChanged(name, ROOT, _wall_clock()))

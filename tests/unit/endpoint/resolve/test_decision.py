@@ -1,0 +1,149 @@
+"""The table of decisions. Each row changes the first attempt to pull an image that the cluster has pulled."""
+
+from dataclasses import replace
+
+import pytest
+
+from spegel_gossip.endpoint.resolve.decision import Action, Need, Origin, Situation, decide
+from spegel_gossip.endpoint.resolve.outages.evidence import MEMORY, TEST_INTERVAL
+from spegel_gossip.ledger.attempts import Probed
+from spegel_gossip.oci.resolve_policy import ResolvePolicy
+from spegel_gossip.probes.results import NO_RESULT, Contact
+from unit.endpoint.resolve.scripted import (
+    BAD_CERTIFICATE,
+    DENIED,
+    DROPPED,
+    ERROR,
+    FOUND,
+    NOT_FOUND,
+    REFUSED,
+    STALLED,
+    THROTTLED,
+    TOKEN_ERROR,
+    changed,
+)
+
+FIRST = Situation(
+    policy=ResolvePolicy.FALLBACK,
+    origin=Origin.PULLED,
+    furthest=Contact.COMPLETED,
+    has_manifest=True,
+    is_proved=True,
+)
+RETRY = replace(FIRST, failed_ago=10.0)
+NEW_IMAGE = replace(FIRST, origin=Origin.ABSENT)
+IMPORT = replace(FIRST, origin=Origin.IMPORTED)
+RETAG = replace(FIRST, origin=Origin.RETAGGED)
+OUTAGE = replace(FIRST, probe=ERROR)
+RATE_LIMIT = replace(RETRY, probe=THROTTLED, is_public=True)
+HANGING = replace(FIRST, check=STALLED, may_hang=True, furthest=Contact.RESPONDED)
+
+DECISIONS = {
+    Need.CHECK: {
+        "a first attempt": FIRST,
+        "an old failure of a probe": replace(FIRST, earlier=ERROR),
+        "a new image, even on a retry": replace(NEW_IMAGE, failed_ago=10.0, is_suspect=True),
+        "a failure before a recovery": replace(RETRY, recovered_ago=5.0),
+        "a failure after an answered probe": replace(RETRY, failed_beside=Probed.ANSWER),
+    },
+    Need.PROBE: {
+        "a retry, even with blocked probes": replace(RETRY, are_probes_blocked=True),
+        "a client that never retries": replace(FIRST, is_only_attempt=True),
+        "an import": IMPORT,
+        "a suspect registry": replace(FIRST, is_suspect=True),
+        "a failed check": replace(FIRST, check=ERROR),
+        "a containerd that would hang": HANGING,
+        "a new image after an old error": replace(NEW_IMAGE, earlier=ERROR, earlier_age=TEST_INTERVAL),
+        "a new image after a refused connection": replace(NEW_IMAGE, earlier=REFUSED),
+    },
+    Need.LOGIN: {"a retry whose probe is answered": replace(RETRY, probe=DENIED)},
+    Need.GRANT: {"an outage under login": replace(OUTAGE, policy=ResolvePolicy.LOGIN, has_manifest=None)},
+    Need.MANIFEST: {"an outage, before its proof": replace(OUTAGE, has_manifest=None, is_proved=None)},
+    Need.PROOF: {
+        "an error": replace(OUTAGE, is_proved=None),
+        "a stalled probe": replace(FIRST, probe=STALLED, is_proved=None),
+    },
+    Action.DEFER: {
+        "the policy registry": replace(OUTAGE, policy=ResolvePolicy.REGISTRY),
+        "a new image under cluster": replace(NEW_IMAGE, policy=ResolvePolicy.CLUSTER),
+        "an answered check": replace(FIRST, check=DENIED),
+        "an answered probe": replace(FIRST, probe=DENIED),
+        "a login that works": replace(RETRY, probe=FOUND, is_login_tested=True),
+        "a retag of a private name": replace(RETAG, failed_ago=10.0, probe=DENIED),
+        "a stalled check": replace(HANGING, may_hang=False),
+        "a stalled check for a new image": replace(HANGING, origin=Origin.ABSENT),
+        "a host that has always been silent": replace(HANGING, furthest=Contact.CONNECTED),
+        "a stalled probe for a new image": replace(NEW_IMAGE, probe=STALLED),
+        "blocked probes": replace(FIRST, are_probes_blocked=True),
+        "an error of blocked probes": replace(OUTAGE, are_probes_blocked=True),
+        "probes that were always blocked": replace(
+            RETRY, probe=REFUSED, are_probes_blocked=True, furthest=Contact.NONE
+        ),
+        "an outage without proof": replace(OUTAGE, is_proved=False),
+        "an error with unknown hosts": replace(FIRST, probe=changed(ERROR, has_unknown_hosts=True)),
+        "a rate limit on a first attempt": replace(RATE_LIMIT, failed_ago=None),
+        "a rate limit long after the failure": replace(RATE_LIMIT, failed_ago=MEMORY),
+        "a rate limit on a private image": replace(RATE_LIMIT, is_public=False),
+        "a rate limit that another pull has passed": replace(RATE_LIMIT, is_under_way=True),
+        "a rate limit with unknown hosts": replace(
+            RATE_LIMIT, probe=changed(THROTTLED, has_unknown_hosts=True)
+        ),
+        "a public image without a rate limit": replace(RATE_LIMIT, probe=NO_RESULT),
+        "an import that the registry has": replace(IMPORT, probe=FOUND),
+        "an import that the registry had": replace(IMPORT, probe=DENIED, is_listed=True),
+    },
+    Action.REPORT_OUTAGE: {
+        "a new image after a recent error": replace(NEW_IMAGE, earlier=ERROR),
+        "an unknown login": replace(OUTAGE, policy=ResolvePolicy.LOGIN, has_grant=False),
+        "a lost manifest": replace(OUTAGE, has_manifest=False),
+        "a token error on a first attempt": replace(FIRST, probe=TOKEN_ERROR),
+        "a step that no probe has passed": replace(RETAG, probe=ERROR, furthest=Contact.CONNECTED),
+        "a registry that was never reached": replace(FIRST, probe=REFUSED, furthest=Contact.NONE),
+        "a bad certificate": replace(FIRST, probe=BAD_CERTIFICATE),
+    },
+    Action.SERVE_OUTAGE: {
+        "a proved outage": OUTAGE,
+        "a check that cannot connect": replace(FIRST, check=DROPPED),
+        "a declared outage": replace(FIRST, is_declared_down=True, is_proved=None),
+        "a known login": replace(OUTAGE, policy=ResolvePolicy.LOGIN, has_grant=True),
+        "a token error on a retry": replace(RETRY, probe=TOKEN_ERROR),
+        "a retry with blocked probes": replace(RETRY, probe=ERROR, are_probes_blocked=True),
+    },
+    Action.SERVE_RATE_LIMIT: {"the retry of a public image": RATE_LIMIT},
+    Action.SERVE_POLICY: {"the policy cluster": replace(FIRST, policy=ResolvePolicy.CLUSTER)},
+    Action.SERVE_IMPORT: {
+        "an import, without a proof": replace(IMPORT, probe=ERROR, is_proved=None),
+        "a listed import in an outage": replace(IMPORT, probe=ERROR, is_listed=True),
+        "a retag that the registry lacks": replace(RETAG, probe=NOT_FOUND),
+        "a retag in an air gap": replace(RETAG, probe=REFUSED, furthest=Contact.NONE),
+    },
+}
+
+
+@pytest.mark.parametrize("expected", DECISIONS)
+def test_each_situation_has_its_decision(expected):
+    for case, situation in DECISIONS[expected].items():
+        decision = decide(situation)
+        assert (decision if isinstance(decision, Need) else decision.action) is expected, case
+
+
+def test_an_attempt_records_whether_its_probe_was_answered_or_could_not_connect():
+    probed = [replace(FIRST, probe=one).probed for one in (DENIED, REFUSED, ERROR, None)]
+
+    assert probed == [Probed.ANSWER, Probed.NO_CONNECTION, Probed.UNKNOWN, Probed.UNKNOWN]
+
+
+@pytest.mark.parametrize(
+    ("changes", "key", "words"),
+    [
+        ({"failed_ago": 10.0}, "attempt", "retry"),
+        ({"is_declared_down": True}, "registry", "declared"),
+        ({"are_probes_blocked": True}, "probes", "blocked"),
+        ({"has_grant": True}, "login", "known"),
+        ({"has_grant": False}, "login", "unknown"),
+        ({"is_proved": False}, "outage", "confirmed"),
+    ],
+)
+def test_explain_names_each_unusual_input(changes, key, words):
+    assert words in replace(FIRST, **changes).describe()[key].split()
+    assert words not in FIRST.describe().get(key, "")

@@ -1,0 +1,268 @@
+"""Which pulls share a probe, and what the node and the cluster learn from its result."""
+
+from dataclasses import replace
+
+import pytest
+import trio
+
+from fakes.lone_resolver import LAYER, ROOT
+from spegel_gossip.endpoint.resolve.outages.shared_probes import SHARE_WITHIN
+from spegel_gossip.endpoint.resolve.outages.survey import SURVEY_INTERVAL_MS, SURVEY_RETRY_MS
+from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
+from spegel_gossip.oci.reference import pinned
+from spegel_gossip.probes.results import (
+    CHECK_PATIENCE,
+    NO_RESULT,
+    Contact,
+    ProbeKind,
+    ProbeOutcome,
+    ResolveStep,
+)
+from unit.endpoint.resolve.scripted import (
+    APP,
+    CACHE,
+    DENIED,
+    DROPPED,
+    ERROR,
+    FOUND,
+    NO_ROUTE,
+    NOT_FOUND,
+    REFUSED,
+    REGISTRY,
+    SILENT,
+    THROTTLED,
+    TOKEN_ERROR,
+    WEB,
+    behind,
+    changed,
+)
+
+ELSEWHERE = replace(APP, registry="other.test")
+
+
+async def test_a_probe_is_shared_only_with_the_same_request_and_only_at_its_start(node):
+    node.result, start = SILENT, node.probes.start
+    check, probe = start(APP, ProbeKind.PING), start(APP, ProbeKind.RESOLVE)
+    assert (start(WEB, ProbeKind.PING), start(APP, ProbeKind.RESOLVE)) == (check, probe)
+
+    others = [
+        start(ELSEWHERE, ProbeKind.PING),
+        start(WEB, ProbeKind.RESOLVE),
+        start(APP, ProbeKind.RESOLVE, repeats=ERROR),
+        start(APP, ProbeKind.RESOLVE, may_join=False),
+    ]
+    await trio.sleep(SHARE_WITHIN)
+
+    assert len({check, probe, *others, start(APP, ProbeKind.RESOLVE)}) == 7
+
+
+@pytest.mark.parametrize(
+    ("result", "repeats", "after", "slow"),
+    [
+        (SILENT, None, CHECK_PATIENCE / 2, []),
+        (SILENT, None, CHECK_PATIENCE, [APP]),
+        (SILENT, SILENT, CHECK_PATIENCE, []),
+        (SILENT, None, 30, [APP]),
+        (DROPPED, None, 30, [APP, WEB]),
+        (ERROR, None, 30, []),
+        (changed(FOUND, step_seconds=CHECK_PATIENCE), None, 30, [APP]),
+    ],
+)
+async def test_a_slow_probe_marks_only_the_names_that_would_wait_at_the_same_place(
+    node, result, repeats, after, slow
+):
+    node.result = result
+    node.probes.start(APP, ProbeKind.RESOLVE, repeats=repeats)
+    await trio.sleep(after)
+
+    assert list(filter(node.probes.is_slow_to_fail, (APP, WEB, ELSEWHERE))) == slow
+
+
+async def test_the_latest_result_is_that_of_the_last_full_probe_to_begin(node):
+    node.by_repository["web"] = SILENT
+    older = node.probes.start(WEB, ProbeKind.RESOLVE)
+    await trio.sleep(1)
+    await node.observe(FOUND)
+    await node.observe(FOUND, kind=ProbeKind.CONNECT)
+    await node.probes.repeat(WEB, ProbeKind.RESOLVE, SILENT)
+    await older.done.wait()
+    assert node.probes.latest_result(REGISTRY) == FOUND
+
+    await node.observe(REFUSED, kind=ProbeKind.CONNECT)
+    assert node.probes.latest_result(REGISTRY) == REFUSED
+
+
+async def test_a_probe_that_no_pull_awaits_can_end_a_suspicion_but_not_begin_one(node):
+    evidence = node.probes.registry(REGISTRY).evidence
+
+    for result, is_awaited in [(ERROR, False), (ERROR, True), (FOUND, False)]:
+        await node.observe(result, is_awaited=is_awaited)
+        assert evidence.is_suspect("app", trio.current_time()) == is_awaited
+
+
+@pytest.mark.parametrize(
+    ("before", "kind", "is_fault"),
+    [(DENIED, ProbeKind.PING, True), (ERROR, ProbeKind.PING, False), (FOUND, ProbeKind.RESOLVE, False)],
+)
+async def test_a_404_at_the_root_is_a_fault_only_if_some_node_has_seen_the_root_work(
+    start, before, kind, is_fault
+):
+    peer, node = start(), start()
+    node.facts.elsewhere, node.result = peer.facts, NO_ROUTE
+    await peer.observe(before, kind=kind)
+
+    steps = [(await node.probes.send(APP, one)).step for one in (ProbeKind.PING, ProbeKind.RESOLVE)]
+
+    assert steps == ([ResolveStep.REQUEST] * 2 if is_fault else [ResolveStep.TOKEN, ResolveStep.DONE])
+    assert await node.probes.has_had_root(REGISTRY) == is_fault
+    node.endpoints = [replace(CACHE, is_cache=False)]
+    assert not await node.probes.has_had_root(REGISTRY)
+
+
+@pytest.mark.parametrize(
+    ("cache", "server", "outcome"),
+    [
+        (NOT_FOUND, ERROR, ProbeOutcome.FAILED),
+        (NOT_FOUND, NOT_FOUND, ProbeOutcome.NOT_FOUND),
+        (NOT_FOUND, None, ProbeOutcome.NOT_FOUND),
+        (DENIED, ERROR, ProbeOutcome.DENIED),
+    ],
+)
+async def test_only_a_caches_miss_passes_on_the_failure_of_its_registry(node, cache, server, outcome):
+    assert (await node.observe(behind(cache, server))).result.outcome is outcome
+
+
+@pytest.mark.parametrize(
+    ("seen", "latest", "contact"),
+    [
+        (FOUND, REFUSED, Contact.COMPLETED),
+        (TOKEN_ERROR, REFUSED, Contact.RESPONDED),
+        (ERROR, REFUSED, Contact.CONNECTED),
+        (REFUSED, REFUSED, Contact.NONE),
+        (behind(TOKEN_ERROR, ERROR), REFUSED, Contact.NONE),
+        (behind(FOUND), behind(REFUSED, REFUSED), Contact.COMPLETED),
+        (behind(FOUND), NO_RESULT, Contact.COMPLETED),
+    ],
+)
+async def test_a_node_keeps_what_a_peers_probes_have_reached_at_the_hosts_in_use(
+    start, seen, latest, contact
+):
+    peer, node = start(is_reached=False), start(is_reached=False)
+    node.facts.elsewhere = peer.facts
+    await peer.observe(seen)
+
+    await node.probes.reachability.adopt(REGISTRY, latest)
+    peer.facts.clear()
+
+    assert node.probes.reachability.contact(REGISTRY, latest) is contact
+
+
+@pytest.mark.parametrize(("result", "blocked_at_ms"), [(REFUSED, 2), (ERROR, 1), (TOKEN_ERROR, 0)])
+async def test_a_connection_withdraws_own_blocked_probes_and_a_response_overrules_a_peers(
+    start, result, blocked_at_ms
+):
+    node = start(is_reached=False)
+    node.facts.elsewhere[FactKey(FactKind.PROBES_BLOCKED, REGISTRY)] = Fact(1)
+    node.probes.reachability.record_blocked(REGISTRY, 2)
+
+    await node.observe(result)
+
+    assert await node.probes.reachability.blocked_at_ms(REGISTRY) == blocked_at_ms
+
+
+@pytest.mark.parametrize(
+    ("results", "is_public", "is_listed"),
+    [
+        ([], False, False),
+        ([THROTTLED], False, False),
+        ([FOUND, ERROR], True, True),
+        ([FOUND, DENIED], False, True),
+        ([FOUND, NOT_FOUND], True, False),
+        ([DENIED, NOT_FOUND, FOUND], True, True),
+    ],
+)
+async def test_the_latest_answer_decides_whatever_its_clock_says(node, results, is_public, is_listed):
+    access = node.probes.access
+    for number, result in enumerate(results):
+        await access.record_visibility(APP, result, 100 - number)
+        await access.record_listing(APP, result, 100 - number)
+
+    assert (await access.is_public(APP), await access.is_listed(APP)) == (is_public, is_listed)
+
+
+async def test_neither_a_check_nor_a_name_that_was_never_listed_leaves_a_fact_about_a_repository(node):
+    await node.observe(DENIED, kind=ProbeKind.PING)
+    await node.probes.access.record_listing(APP, NOT_FOUND, 1)
+
+    assert {key.topic for key in node.facts} == {REGISTRY}
+
+
+async def surveys_after_a_pull(node):
+    node.sent.clear()
+    node.upstreams.pull_succeeded(APP, resolved_at_ms=node.catalog.cluster_ms(), could_connect=True)
+    await trio.sleep(1)
+    return len(node.sent)
+
+
+@pytest.mark.parametrize(
+    ("result", "probes", "interval_ms"),
+    [
+        (FOUND, 1, SURVEY_INTERVAL_MS),
+        (behind(FOUND), 2, SURVEY_INTERVAL_MS),
+        (behind(NOT_FOUND, FOUND), 1, SURVEY_INTERVAL_MS),
+        (TOKEN_ERROR, 1, SURVEY_RETRY_MS),
+        (NO_RESULT, 1, SURVEY_RETRY_MS),
+    ],
+)
+async def test_pulls_cause_one_survey_in_each_interval(node, result, probes, interval_ms):
+    node.result = result
+
+    for pause, expected in [(0, probes), (interval_ms / 1000 - 5, 0), (5, probes)]:
+        await trio.sleep(pause)
+        assert await surveys_after_a_pull(node) == expected
+
+
+@pytest.mark.parametrize(("contact", "probes"), [(Contact.COMPLETED, 0), (Contact.RESPONDED, 1)])
+async def test_a_peers_completed_survey_serves_the_cluster(start, contact, probes):
+    peer, node = start(is_reached=False), start(is_reached=False)
+    node.facts.elsewhere = peer.facts
+    await peer.observe(changed(DENIED, contact=contact))
+
+    assert await surveys_after_a_pull(node) == probes
+
+
+async def test_a_pause_postpones_a_survey(node):
+    node.is_paused = True
+    assert await surveys_after_a_pull(node) == 0
+
+    node.is_paused = False
+    node.upstreams.resume_surveys()
+    await trio.sleep(1)
+
+    assert node.sent == [ProbeKind.RESOLVE]
+
+
+@pytest.mark.parametrize(
+    ("result", "opened", "probes"),
+    [
+        (FOUND, [ROOT, LAYER], 2),
+        (changed(FOUND, digest=ROOT), [ROOT], 3),
+        (DENIED, [], 1),
+        (behind(FOUND), [], 0),
+    ],
+)
+async def test_a_survey_opens_only_the_digest_that_the_registry_serves_to_a_guest(
+    start, result, opened, probes
+):
+    peer, node = start(), start()
+    node.facts.elsewhere = peer.facts
+    for one in (peer, node):
+        one.result, one.endpoints = result, [result.endpoint]
+        for digest in (ROOT, LAYER):
+            one.upstreams.survey_image(pinned(APP, digest))
+        await trio.sleep(1)
+
+    assert [
+        one for one in (ROOT, LAYER) if await node.resolver.grants.allows(pinned(APP, one), None)
+    ] == opened
+    assert len(peer.sent + node.sent) == probes
