@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Final, NoReturn, Protocol
 
@@ -206,19 +207,23 @@ class DiskKeeper:
             ContentStoreError: containerd does not respond.
         """
         state = self.state(pull=pull)
-        causes = choose_deletions(state, pull=pull, added=added, needed=needed).causes
-        if not causes:
+        choose = partial(choose_deletions, pull=pull, added=added, needed=needed)
+        deletions = choose(state)
+        if not deletions.causes:
             await trio.lowlevel.checkpoint()
             return
         self.store.require_listed()
-        may_cost_layers = bool(state.unknown_layers) or any(isinstance(one, KeptLayer) for one in causes)
+        may_cost_layers = bool(state.unknown_layers) or bool(deletions.layers)
         async with self._deleting:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self.use.renew)
                 holders = await self._look_up_holders() if may_cost_layers else {}
+            # The renewal can show that layers are no longer in use, and those go before any copy.
+            if not may_cost_layers and choose(self.state(pull=pull)).layers:
+                holders = await self._look_up_holders()
             incomplete = self.labels.incomplete_manifests() & self.use.known(may_be_old=True).manifests
             state = replace(self.state(pull=pull), holders=holders, incomplete_images=incomplete)
-            deletions = choose_deletions(state, pull=pull, added=added, needed=needed)
+            deletions = choose(state)
             await self._delete(deletions, state)
             self._content.count_freed(deletions.freed[Limit.CONTENT_DISK], before=state.content)
             self._snapshots.count_freed(deletions.freed[Limit.SNAPSHOT_DISK], before=state.snapshots)
@@ -272,8 +277,8 @@ class DiskKeeper:
         return holders
 
     async def _delete(self, deletions: Deletions, state: DiskState) -> None:
-        layers = {one: limit for one, limit in deletions.causes.items() if isinstance(one, KeptLayer)}
-        if layers:  # One collection deletes them all, and sooner than the copies go.
+        # The layers come first, because a single garbage collection deletes them all.
+        if layers := deletions.layers:
             await self.labels.release([layer.digest for layer in layers])
             size = sum(layer.size for layer in layers)
             RELEASED_BYTES.inc(size)

@@ -143,6 +143,10 @@ class Deletions:
     exceeded: frozenset[Limit]
     """The limits that are exceeded even then. With `added` copies, only those that they count against."""
 
+    @property
+    def layers(self) -> list[KeptLayer]:
+        return [one for one in self.causes if isinstance(one, KeptLayer)]
+
 
 def choose_deletions(
     state: DiskState, *, pull: int = 0, added: Sequence[StoredCopy] = (), needed: Collection[Digest] = ()
