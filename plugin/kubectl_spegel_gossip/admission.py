@@ -65,8 +65,11 @@ def _limit(pod_spec: Json, resource: str) -> str:
 def _imposed_by(pod: Json, template: Json | None, resource: str) -> str:
     """Return what set a limit of the mirror's container, or "" if the chart's values may have."""
     # For example: "LimitRanger plugin set: cpu, memory limit for container mirror; cpu limit for ...".
+    # If a sidecar is injected, the plugin runs again, and the annotation names only the sidecar.
+    had_no_limit = template is not None and not _limit(template, resource)
     for change in pod["metadata"].get("annotations", {}).get("kubernetes.io/limit-ranger", "").split(";"):
-        if resource in change and change.endswith(f" limit for container {CONTAINER}"):
+        resources, _, container = change.partition(" limit for ")
+        if container and resource in resources and (had_no_limit or container == f"container {CONTAINER}"):
             return f"a LimitRange in namespace {pod['metadata']['namespace']}"
     if template and _limit(template, resource) != _limit(pod["spec"], resource):
         return "an admission webhook or policy"

@@ -39,7 +39,9 @@ def judge(template, admitted):
     [
         (pod(), pod(cpu="500m", ranged="cpu"), "500m on n1: a LimitRange in namespace spegel-gossip"),
         (None, pod(cpu="2", ranged="cpu, memory"), "a LimitRange"),
-        (pod(), pod(cpu="2", ranged="cpu", container="hosts"), "an admission webhook"),
+        (pod(), pod(cpu="2", ranged="cpu", container="proxy"), "a LimitRange"),
+        (pod(cpu="1m"), pod(cpu="1m", ranged="cpu", container="proxy"), "resources.limits.cpu sets"),
+        (pod(), pod(cpu="2", ranged="memory"), "an admission webhook"),
         (pod(cpu="500m"), pod(cpu="500m", ranged="memory"), "resources.limits.cpu sets"),
         (pod(), pod(memory="128Mi", ranged="memory"), "128Mi on n1: a LimitRange"),
         (pod(memory="1Gi"), pod(memory="512Mi"), "resources.limits.memory to 1Gi"),
