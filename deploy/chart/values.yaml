@@ -43,8 +43,8 @@ serviceAccount:
 # kube-proxy, and can serve the CNI's own image. See docs/security.md before you disable this.
 hostNetwork: true
 
-# -- The node's resolv.conf, with which probes look up registries as containerd does. Needs hostNetwork. If empty,
-# probes use the cluster's DNS.
+# -- The node's resolv.conf, so that the mirror looks up registries as containerd does. Needs hostNetwork. If empty,
+# the mirror uses the cluster's DNS.
 nodeResolvConf: /etc/resolv.conf
 
 service:
@@ -66,7 +66,7 @@ service:
     port: 29503
 
 cluster:
-  # -- Clusters that share a network need different names or different keys. scripts/install names a new cluster.
+  # -- Clusters that share a network need different names or different keys. scripts/install generates a name for a new cluster.
   name: null
   key:
     # -- An existing Secret with the cluster keys under `secretKey`. Required when rendering without cluster access
@@ -89,7 +89,7 @@ discovery:
 # -- The cluster's DNS domain. With the default, each pod reads the real domain from its resolv.conf.
 clusterDomain: cluster.local.
 
-# -- The topology zone. Kubernetes 1.35 and later copy it from the Node to a label of the pod.
+# -- The topology zone. Kubernetes 1.35 and later copy the zone from the Node to a label of the pod.
 # @default -- the pod's label `topology.kubernetes.io/zone`
 zone: ""
 # -- Read the zone from the Node's label at startup, for Kubernetes before 1.35. Grants `get` on Nodes.
@@ -113,7 +113,7 @@ spegelGossip:
   # -- When the cluster resolves tags instead of the registry, as REGEX=never|cluster|fresh:TTL. The first match wins.
   # @default -- `never` for every image
   tagPolicies: []
-  # -- Download manifests twice a day, so that the registry does not delete shared images as unused. On by default.
+  # -- Download manifests twice a day, so that the registry does not delete shared images as unused.
   renewManifests: null
   # -- The registry to assume if a request names no registry, as with clients other than containerd.
   defaultRegistry: null
@@ -131,11 +131,11 @@ spegelGossip:
   # -- Make containerd 2.2 and later read hosts.toml with their default config_path, through a symbolic link. Mounts the
   # parent of the hosts directory read-write (docs/reference/hosts-toml.md).
   containerdConfigPathLink: false
-  # -- Keep the layers that containerd would discard after unpacking, so that peers can fetch them. On by default.
+  # -- Keep the layers that containerd would discard after unpacking, so that peers can fetch them.
   keepLayers: null
   # -- Maximum disk space per node for the layers that keepLayers keeps, such as 50GiB.
   keepLayersBudget: null
-  # -- Delete kept layers and spare copies when free disk space falls below this, such as 20% or 10GiB.
+  # -- Delete kept layers, spare copies and warm images when free disk space falls below this, such as 20% or 10GiB.
   minFreeSpace: null
   # -- Keep every image on at least this many nodes, by storing spare copies (docs/tasks/spares.md).
   minCopies: null
@@ -164,11 +164,11 @@ spegelGossip:
 
 # Keep workloads off a new node until its mirror is ready (docs/tasks/new-nodes.md#the-startup-taint).
 startupTaint:
-  # -- Have the API server give the taint to each new node that will run a mirror. Implies `enabled`. Needs Kubernetes 1.36,
+  # -- Have the API server add the startup taint to each new node that will run a mirror. Implies `enabled`. Needs Kubernetes 1.36,
   # or 1.34 with MutatingAdmissionPolicy turned on.
   addToNewNodes: false
-  # -- Remove the taint once the mirror is ready. Grants `get`, `list`, `watch` and `patch` on Nodes. Without addToNewNodes,
-  # your node pool must set the taint.
+  # -- Remove the startup taint, which keeps pods off a new node, once the mirror is ready. Grants `get`, `list`, `watch`
+  # and `patch` on Nodes. Without addToNewNodes, your node pool must set the taint.
   enabled: false
   # -- The taint's key.
   key: startup-taint.cluster-autoscaler.kubernetes.io/spegel-gossip
@@ -194,7 +194,7 @@ cleanup:
   # -- Give the cleanup's pods a NetworkPolicy, which they need in a namespace that denies all traffic. Turn this off if
   # you may not create NetworkPolicies.
   networkPolicy: true
-  # -- How long to wait for all nodes. An Event names the nodes that are down or unfinished.
+  # -- How long the uninstall waits for all nodes. An Event names the nodes that are down or unfinished.
   timeoutSeconds: 120
   # -- The nodes to clean.
   # @default -- every node that could have run the pod: Linux, not virtual, and without the systemd unit
