@@ -109,14 +109,14 @@ class RejectedPeers:
         return [peer for peer in self._known.values() if peer.rejected_at >= earliest]
 
 
-MAX_CIPHERS = 16_384
-"""Maximum number of cached ciphers. Deriving a cipher again takes 10 microseconds.
+MAX_CIPHERS = 1_024
+"""Maximum number of cached ciphers, at 1.5 kB each. Every start of a member adds up to two.
 
-This allows four ciphers for each of 4,000 members: one for datagrams and one for HTTP bodies, both before and
-after a restart.
-
-At the limit, the oldest is derived again.
+At the limit, the oldest cipher is derived again when it is needed, which takes 10 microseconds.
 """
+
+MAX_ENCRYPTING_PEERS = 16_384
+"""At the limit, a migrating node sends plaintext to the oldest peer until that peer's next message."""
 
 COUNTER_START_BITS = 48
 _NONCE_BYTES = 12
@@ -171,7 +171,7 @@ class Credentials:
         init=False, repr=False, default_factory=lambda: BoundedTable(MAX_CIPHERS)
     )
     _encrypting_peers: BoundedTable[str, None] = field(
-        init=False, default_factory=lambda: BoundedTable(MAX_CIPHERS)
+        init=False, default_factory=lambda: BoundedTable(MAX_ENCRYPTING_PEERS)
     )
 
     def seals_for(self, peer: str) -> bool:
