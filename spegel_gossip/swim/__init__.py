@@ -3,6 +3,38 @@
 The entry point is `engine.Swim`, which does no I/O. The default parameters come from HashiCorp's memberlist.
 The papers are SWIM (Das, Gupta, Motivala, 2002) and Lifeguard (Dadgar, Phillips, Currey, 2018).
 
+The protocol:
+
+engine          the state machine, which connects the other modules
+prober          detects failed members
+relays          pings a target on behalf of another member
+suspicion       the timer after which a suspect counts as dead
+local_health    estimates whether the local member is slow
+gossiper        sends the claims that `dissemination` has queued
+exchanges       push-pulls
+receiver        dispatches incoming datagrams
+courier         builds outgoing datagrams
+outbox          queues datagrams, requests and `events` for the driver
+
+Its state:
+
+view            the local member's view of the cluster
+members         the membership table, which `buckets` hashes for push-pulls
+member          one member's record, with its `address`
+member_order    the order in which members are probed and gossiped to
+claims          decides which of two claims wins
+conflicts       other processes that use the local member's name
+config          the protocol's parameters
+introspection   counters and details for diagnostics
+
+The wire format:
+
+messages        the message types
+codec           encodes datagrams, with `claim_codec` for their claims
+exchange_codec  encodes push-pulls
+fields          validates decoded fields
+names           hashes member and cluster names
+
 Terms used in this package:
 
 claim        a statement that a member is ALIVE, SUSPECT, DEAD or has LEFT
