@@ -103,7 +103,9 @@ class View:
         """Announce the local member's new addresses, zone or version. `record.boot` is ignored."""
         claim = self.own.claim(now)
         record = replace(record, boot=claim.record.boot)
-        self._announce(replace(claim, record=record, incarnation=claim.incarnation + 1), now)
+        # Peers would reject every ping and ack that carried a higher number.
+        incarnation = min(claim.incarnation + 1, INCARNATION_LIMIT - 1)
+        self._announce(replace(claim, record=record, incarnation=incarnation), now)
 
     def introduce(self, now: float) -> None:
         """Queue the local member's record and state to be gossiped to the cluster."""

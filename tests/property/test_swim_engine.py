@@ -10,7 +10,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from fakes.swim_values import BOOT, address_of, make_record
 from spegel_gossip.errors import DecodeError
 from spegel_gossip.swim import codec, exchange_codec
-from spegel_gossip.swim.claims import Claim
+from spegel_gossip.swim.claims import INCARNATION_LIMIT, Claim
 from spegel_gossip.swim.config import SwimConfig
 from spegel_gossip.swim.engine import Swim
 from spegel_gossip.swim.member import MemberState
@@ -22,7 +22,7 @@ OWN = "n0"
 NAMES = [f"n{number}" for number in range(12)]
 
 names = st.sampled_from(NAMES)
-incarnations = st.integers(BOOT - 1, BOOT + 3)
+incarnations = st.sampled_from([*range(BOOT - 1, BOOT + 4), INCARNATION_LIMIT - 2, INCARNATION_LIMIT - 1])
 claims = st.builds(
     lambda name, boot, elsewhere, incarnation, state, accuser, age: Claim(
         make_record(name, boot=boot, address=address_of("n99") if elsewhere else None),
@@ -168,6 +168,7 @@ class EngineMachine(RuleBasedStateMachine):
             }
             own = engine.get(OWN)
             assert own is not None
+            assert own.incarnation < INCARNATION_LIMIT
             assert own.state in {MemberState.ALIVE, MemberState.LEFT}
 
 

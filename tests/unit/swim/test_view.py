@@ -194,10 +194,17 @@ def test_a_wrong_claim_about_our_record_is_refuted() -> None:
     assert (solo.engine.own.state, solo.engine.own.incarnation) == (ALIVE, BOOT + 4)
 
 
-def test_a_forged_maximum_incarnation_is_ignored() -> None:
+@pytest.mark.parametrize("boot", [BOOT, INCARNATION_LIMIT - 2, INCARNATION_LIMIT - 1])
+@pytest.mark.parametrize("incarnation", [BOOT, INCARNATION_LIMIT - 2, INCARNATION_LIMIT - 1])
+def test_no_claim_drives_our_counters_beyond_what_peers_decode(incarnation: int, boot: int) -> None:
     solo = SoloEngine("n1")
-    solo.receive("n1", make_claim("n0", DEAD, incarnation=INCARNATION_LIMIT - 1))
-    assert solo.engine.own.incarnation == BOOT
+    solo.receive("n1", make_claim("n0", DEAD, incarnation=incarnation, record=make_record("n0", boot=boot)))
+    is_refutable = INCARNATION_LIMIT - 1 not in (incarnation, boot)
+    assert solo.engine.own.incarnation == (incarnation + 1 if is_refutable else BOOT)
+
+    solo.engine.change_record(make_record("n0", zone="b"), solo.now)
+
+    assert solo.push_pull_claims_by_name()["n0"].record.zone == "b"
 
 
 def test_the_boot_is_raised_above_a_higher_boot_at_our_address() -> None:
