@@ -13,7 +13,7 @@ from spegel_gossip.stores.containerd.disk.rule import IMPORT_FLOOR, Limit, headr
 from spegel_gossip.util.findings import Check, Finding, format_bytes, format_count, format_names
 
 LOSS_WARNING_TIMEOUT: Final = 86_400.0
-"""Seconds for which `doctor` reports that a layer in use was given up."""
+"""Seconds for which `doctor` reports that a layer in use was deleted, or was not kept."""
 
 FULL_DISK_REMEDY: Final = (
     "pin any imported images and set the kubelet's imageGCHighThresholdPercent to 75 and "

@@ -1,6 +1,6 @@
-"""Measures a file system, and counts deleted bytes as free until it shows them.
+"""Measures a file system, and counts deleted bytes as free until the file system reports them as free.
 
-btrfs shows freed space only at its next commit. A keeper that believed it would delete again and again.
+btrfs reports freed space only at its next commit. Until then, the keeper would delete more and more.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ PROMPT_DELAY: Final = 0.1
 """Seconds within which those file systems show that a file was deleted."""
 
 COMMIT_DELAY: Final = 35.0
-"""The same for all others. By default, btrfs begins a commit every 30 s."""
+"""The delay for all other file systems. By default, btrfs begins a commit every 30 s."""
 
 
 class DiskGauge:
@@ -33,7 +33,7 @@ class DiskGauge:
         self._directory = directory
         self._shown: DiskSpace | None = None
         self._unshown: list[tuple[float, int]] = []
-        """For each deletion that the file system has yet to show: the time by which it will, and its size."""
+        """The deadline and the size of each deletion that the file system does not report yet."""
 
     def measure(self) -> DiskSpace | None:
         directory = self._directory()
@@ -49,7 +49,7 @@ class DiskGauge:
         return replace(self._shown, free=self._shown.free + sum(size for _, size in unshown))
 
     def count_freed(self, size: int, *, before: DiskSpace | None) -> None:
-        """Record a deletion that has just ended. `before` is what `measure` returned before it began."""
+        """Record a deletion that has just ended. `before` is the measurement from before the deletion."""
         if size and before is not None and (after := self.measure()) is not None:
             delay = PROMPT_DELAY if file_system_type(after.device) in PROMPT_FILE_SYSTEMS else COMMIT_DELAY
             self._unshown.append((trio.current_time() + delay, size - max(0, after.free - before.free)))
@@ -73,7 +73,7 @@ def _measure(directory: Path) -> DiskSpace | None:
 
 @cache
 def file_system_type(device: int) -> str:
-    """Return the type of a device's file system (proc_pid_mountinfo(5)). btrfs lists other devices."""
+    """Return a device's file system type from mountinfo. It is empty for btrfs, whose numbers differ."""
     number = f"{os.major(device)}:{os.minor(device)}"
     with suppress(OSError):
         for line in Path("/proc/self/mountinfo").read_text(errors="replace").split("\n"):

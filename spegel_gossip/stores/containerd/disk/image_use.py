@@ -1,4 +1,4 @@
-"""Tells which images this node's containers use, and so which ones the kubelet could remove."""
+"""Tells which images this node's containers use, and so which images the kubelet could remove."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ MAX_USE_AGE: Final = 30.0
 READ_RETRY_INTERVAL: Final = 2.0
 
 READ_TIMEOUT: Final = 0.5
-"""Seconds for which a deletion waits for a new result, and then again for one without CRI."""
+"""Seconds for which a deletion waits for a new result. The fallback without CRI gets as long again."""
 
 FIRST_READ_TIMEOUT: Final = 3.0
-"""The same while nothing is known. Both waits fit between two of the kubelet's measurements."""
+"""Replaces `READ_TIMEOUT` before the first result. Both waits fit into the kubelet's 10 s between checks."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,10 +42,10 @@ class ImageUse:
     used_layers: frozenset[Digest] = frozenset()
 
     unused_layers: Mapping[Digest, Descriptor] = field(default_factory=dict)
-    """The layers that only pulled or imported images without a container have."""
+    """The layers of pulled or imported images, unless an image in use shares them."""
 
     spare_layers: frozenset[Digest] = frozenset()
-    """The layers that only spares have."""
+    """The layers that belong only to spares."""
 
     idle_layers: frozenset[Digest] = frozenset()
     """The layers of which CRI has confirmed that nothing uses them. Any other layer may be in use."""
@@ -53,7 +53,7 @@ class ImageUse:
     unpinned_imports: frozenset[str] = frozenset()
     """The images that the kubelet may remove, although they were imported, built or named on this node.
 
-    Those in use count too, because their containers can end at any moment.
+    Images in use count too, because their containers can end at any moment.
     """
 
 
@@ -70,7 +70,7 @@ class ImageUseWatch:
         """Each of these events is set when its read has ended."""
 
     def known(self, *, may_be_old: bool = False) -> ImageUse:
-        """Return the latest result, and have it renewed if it is old."""
+        """Return the latest result, and start a new read in the background if that result has expired."""
         if not may_be_old and trio.current_time() >= self._expires_at:
             self._is_due.set()
         return self._known or ImageUse()
@@ -79,7 +79,7 @@ class ImageUseWatch:
         self._expires_at = -math.inf
 
     async def renew(self) -> None:
-        """Wait briefly for a new result. If CRI is slow or fails, learn what containerd knows without it."""
+        """Wait briefly for a new result. If CRI is slow or fails, fall back to containerd's own API."""
         earlier = self._known
         timeout = FIRST_READ_TIMEOUT if earlier is None else READ_TIMEOUT
         with trio.move_on_after(timeout):
@@ -111,7 +111,7 @@ class ImageUseWatch:
 
 async def read_image_use(store: ContainerdStore) -> ImageUse:
     """Raises `ContentStoreError` if containerd does not respond."""
-    # The images come first, so that none is newer than the list of containers.
+    # The images come first, so that no image is newer than the list of containers.
     images = await store.link.call(ContainerdService.images)
     pinned = await store.link.call(ContainerdService.pinned_images)
     in_use = await store.link.call(ContainerdService.images_in_use)
@@ -119,7 +119,7 @@ async def read_image_use(store: ContainerdStore) -> ImageUse:
 
 
 async def _read_without_cri(store: ContainerdStore, earlier: ImageUse) -> ImageUse:
-    """Only CRI knows of volumes, pins and moved tags, so this finds more layers in use, but no idle ones."""
+    """Add to the layers in use, but not to the idle layers: only CRI knows volumes, pins and moved tags."""
     images = await store.link.call(ContainerdService.images)
     in_use = await store.link.call(ContainerdService.container_images)
     use = await _classify(store, images, in_use=in_use, pinned=())
@@ -146,7 +146,7 @@ async def _classify(
         own = [one for one in records if one.spare_of is None]
         for visit in await walk_local(store, root):
             manifest = visit.manifest
-            # `ctr` also fetches the manifests of other platforms, but nothing that they list.
+            # `ctr` also fetches the manifests of other platforms, but not their configs and layers.
             if manifest is None or manifest.config is None or manifest.config.digest not in store.blobs():
                 continue
             manifests.add(visit.digest)

@@ -1,4 +1,4 @@
-"""Measures containerd's disks, asks `rule` what must go, and deletes it. Nothing else deletes for space."""
+"""Measures containerd's disks, and deletes what `rule` chooses. No other module deletes to free space."""
 
 from __future__ import annotations
 
@@ -56,16 +56,16 @@ Gauge(
 )
 
 REVIEW_INTERVAL: Final = 1.0
-"""Seconds between measurements. The mirror must give way before the kubelet, which measures every 10 s."""
+"""Seconds between measurements. The mirror must free space before the kubelet's next check, every 10 s."""
 
 FAST_REVIEW_INTERVAL: Final = 0.1
-"""The same for a disk that is close to its floor."""
+"""Seconds between measurements of a disk that is close to its floor."""
 
 CLOSE_BYTES: Final = 1 << 30
-"""What a fast disk writes in one `REVIEW_INTERVAL`."""
+"""A disk with less headroom is close to its floor. A fast disk writes this much in one `REVIEW_INTERVAL`."""
 
 FILLING_PERCENT: Final = 14
-"""With less of a disk left above its floor, the keeper follows which images are in use."""
+"""While less than this share of a disk is free above its floor, the keeper tracks the images in use."""
 
 REFRESH_INTERVAL: Final = 60.0
 """Seconds between reloads of containerd's labels, which can change without an event."""
@@ -79,7 +79,7 @@ MAX_PULLS: Final = 1_024
 """At the limit, the layers of the oldest running pull no longer count as used."""
 
 MAX_LOSSES: Final = 1_024
-"""At the limit, `doctor` no longer counts the layer that was given up first."""
+"""At the limit, `doctor` no longer counts the layer that was lost first."""
 
 
 class CopyHolder(Protocol):
@@ -123,11 +123,11 @@ class DiskKeeper:
         self._copies = copies
 
     def note_change(self) -> None:
-        """Have the limits checked, because the mirror may store more than before."""
+        """Schedule a check of the limits, because the mirror may store more than before."""
         self._changed.set()
 
     def note_pull(self, manifest: Digest, layers: Collection[Digest]) -> None:
-        """Count a pull's layers as used, until an image has its manifest."""
+        """Count a pull's layers as used, until containerd has created the pull's image."""
         self._pulls[manifest] = trio.current_time(), layers
 
     async def on_content(self, event: ContentEvent) -> None:
@@ -137,7 +137,7 @@ class DiskKeeper:
             self.note_change()
 
     def may_be_collecting(self) -> bool:
-        """Return whether a default kubelet could just have seen a disk on which it removes images."""
+        """Return whether a disk was recently so full that a default kubelet would remove images."""
         return trio.current_time() < self._collectable_at + REFRESH_INTERVAL
 
     def measure(self, *, pull: int = 0) -> DiskState:
@@ -201,7 +201,7 @@ class DiskKeeper:
     async def make_room(
         self, *, pull: int = 0, added: Sequence[StoredCopy] = (), needed: Collection[Digest] = ()
     ) -> None:
-        """Delete what `choose_deletions` says.
+        """Delete the layers and copies that `choose_deletions` selects for these arguments.
 
         Raises:
             ContentStoreError: containerd does not respond.
@@ -254,7 +254,7 @@ class DiskKeeper:
                 await sleep_until_beat(REVIEW_INTERVAL)
 
     def _may_be_short(self, measured: DiskState) -> bool:
-        """Ask the rule without the layers, of which a node can have thousands."""
+        """Check the limits cheaply, by leaving out the kept layers, of which a node can have thousands."""
         deletions = choose_deletions(replace(measured, copies=self._stored_copies()))
         return bool(deletions.causes) or Limit.CONTENT_DISK in deletions.exceeded
 
@@ -266,7 +266,7 @@ class DiskKeeper:
         return room - pull < disk.share(FILLING_PERCENT)
 
     async def _look_up_holders(self) -> dict[Digest, Collection[str]]:
-        """Return the holders of the layers that are found in time."""
+        """Return the holders of each kept layer whose lookup ends within `LOOKUP_TIMEOUT`."""
         holders: dict[Digest, Collection[str]] = {}
 
         async def look_up(layer: KeptLayer) -> None:

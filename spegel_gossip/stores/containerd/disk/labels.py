@@ -1,8 +1,8 @@
 """Keeps layers on nodes where containerd discards them after unpacking (`discard_unpacked_layers`).
 
 With that setting containerd omits the labels by which a manifest references its layers, and its garbage
-collector deletes them when the pull ends. The mirror adds equivalent labels of its own. They are part of the
-manifest, so they survive restarts and disappear when the kubelet removes the image.
+collector deletes them when the pull ends. The mirror adds equivalent labels of its own to the manifest's
+record, so they survive restarts and disappear when the kubelet removes the image.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ Each label's name ends with the layer's position in the manifest.
 """
 
 SEEN_LABEL: Final = "spegel-gossip/seen"
-"""Marks a manifest whose layers the mirror meant to keep, unlike those of images from before the install."""
+"""Marks a manifest whose layers the mirror meant to keep. Images from before the install lack it."""
 
 
 @dataclass(eq=False, kw_only=True)
@@ -92,7 +92,10 @@ class LayerLabels:
         }
 
     async def label(self, record: ManifestRecord, layers: Sequence[Digest], *, is_pulled: bool) -> None:
-        """Keep all of a manifest's `layers`, or none. Without `is_pulled`, a pull only shares one of them."""
+        """Label a manifest to keep `layers`, which must be all of its layers or none.
+
+        `is_pulled` is false if containerd is pulling another image that shares a layer with this manifest.
+        """
         labels = {SEEN_LABEL: "true"} if is_pulled else {}
         labels |= {f"{KEEP_LABEL}{n}": str(layer) for n, layer in enumerate(layers)}
         if self.is_active and discards(record) and not labels.items() <= record.labels.items():
@@ -103,7 +106,7 @@ class LayerLabels:
         await self._release(lambda _manifest, layer: layer in texts)
 
     async def release_unwanted(self) -> None:
-        """Refresh, and release the layers that the settings do not ask for."""
+        """Reload `kept`, and release the layers of excluded images, or all layers if keeping is disabled."""
         unwanted = {one.digest for one, _ in await self.refresh() if discards(one) and retention_labels(one)}
         if self.is_enabled and unwanted:
             unwanted &= await self._filtered_manifests()

@@ -1,7 +1,7 @@
-"""Stops a prefetch for which not even the kubelet could make room.
+"""Stops a prefetch whose image would not fit even after the kubelet has removed all unused images.
 
 Only containerd has the node's credentials, so the image's size is unknown until its pull has begun. The check
-therefore runs while the request for the first layer waits, before any kept layer is deleted for it.
+therefore runs while the request for the first layer waits, before any kept layer is deleted for the pull.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class PrefetchRoom:
 
     @contextmanager
     def guard(self, image: Reference, root: Callable[[], Digest | None]) -> Iterator[None]:
-        """This is a `RoomGuard`."""
+        """Cancel the block and raise `PullFailedError` if `image` does not fit. This is a `RoomGuard`."""
         reason = ""
 
         async def veto(manifest: Digest, size: int) -> bool:
@@ -46,7 +46,7 @@ class PrefetchRoom:
             raise PullFailedError(PullProblem.NO_SPACE, reason)
 
     async def _belongs(self, manifest: Digest, image: Reference, root: Digest | None) -> bool:
-        """Tell the prefetch from a pod's pull. Without a root, only the repository can be compared."""
+        """Return whether the prefetch pulls this manifest. Without `root`, compare only the repository."""
         store = self.space.keeper.store
         if root is not None:
             return any(visit.digest == manifest for visit in await walk_local(store, root))
@@ -61,7 +61,7 @@ class PrefetchRoom:
         state = replace(keeper.measure(), has_unpinned_import=bool(use.unpinned_imports))
         if state.content is None:
             return ""
-        # The kubelet would not spare an imported image.
+        # The kubelet must not collect if it would also remove an imported image.
         removable = {} if use.unpinned_imports else use.unused_layers
         blobs = {*removable, *use.spare_layers, *(layer.digest for layer in keeper.labels.kept)}
         room = headroom(state, state.content) + sum(stored.get(digest, 0) for digest in blobs)

@@ -1,4 +1,4 @@
-"""Sees each pull begin, keeps its layers, and has the keeper free the space that it will need."""
+"""Detects the start of each pull, and asks the keeper to keep the pull's layers and to free space."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ Veto = Callable[[Digest, int], Awaitable[bool]]
 def remaining_layers(manifests: Sequence[Manifest], active: Collection[Digest]) -> list[Descriptor]:
     """Return the layers that the pulls of the `active` blobs fetch. `manifests` are ordered newest first.
 
-    containerd skips the layers that are already unpacked, and fetches all from the first one that is not.
-    A layer that several manifests list is attributed to the newest.
+    containerd skips the layers that are already unpacked, and fetches every layer above them.
+    A layer that several manifests list is attributed to the newest manifest.
     """
     layers: dict[Digest, Descriptor] = {}
     for manifest in manifests:
@@ -55,7 +55,7 @@ class PullSpace:
         self._is_running = False
         self._veto: Veto | None = None
         self._vetoed: BoundedTable[Digest, None] = BoundedTable(MAX_HANDLED)
-        """The layers of cancelled prefetches. Their downloads count only once they continue."""
+        """The layers of cancelled prefetches. Such a layer gets space only if its download continues."""
 
     async def protect(self, digest: Digest) -> None:
         """Keep the layers of the image that contains this blob, and free the space that its pull needs.
@@ -68,7 +68,7 @@ class PullSpace:
                 await self._prepared.wait()
 
     async def on_content(self, event: ContentEvent) -> None:
-        """Do the same when a blob starts downloading, which also covers pulls that bypass the mirror."""
+        """Start the work of `protect` when a download begins, which covers pulls that bypass the mirror."""
         if isinstance(event, PartialChanged):
             offset = event.status.offset
             has_begun = offset == 0 and event.digest not in self._vetoed
@@ -162,7 +162,7 @@ class PullSpace:
         """Return the layers of a manifest's pull if the veto has cancelled it, and otherwise none."""
         if (veto := self._veto) is None:
             return set()
-        # containerd requests layers in any order, so those below the first request may still follow.
+        # containerd requests layers in any order, so it may still request lower layers.
         layers = {*remaining, *await self._absent(whole)}
         return {layer.digest for layer in layers} if await veto(digest, self._space_for(layers)) else set()
 

@@ -1,9 +1,9 @@
-"""The rule for the disk: while a limit is exceeded, delete what counts against it, in the order of `Rank`.
+"""The disk's rule: while a limit is exceeded, delete content that counts against it, in `Rank` order.
 
-The rule upholds three laws, of which an earlier one wins:
+The rule upholds three laws. If two laws conflict, the earlier law wins:
 
-1. What the mirror stores never causes an eviction, and gives way to pulls and to data that grows.
-2. It never gets an image collected that no pull can bring back.
+1. The mirror's content never causes an eviction. It is deleted when pulls or other data need the space.
+2. The mirror's content never makes the kubelet remove an image that no pull can restore.
 3. Running images keep their layers.
 """
 
@@ -24,11 +24,11 @@ SOFT_FLOOR: Final = FreeSpaceFloor(percent=15.5)
 """Halfway between the points at which a default kubelet removes unused images and evicts pods."""
 
 IMPORT_FLOOR: Final = FreeSpaceFloor(percent=16.5)
-"""As far above the point at which it removes images, because data grows between two measurements."""
+"""Above the 16 % at which a default kubelet removes images, because data grows between two measurements."""
 
 
 class Rank(IntEnum):
-    """The order of deletion. A new copy displaces only lower ranks, so no two displace each other."""
+    """The order of deletion. A new copy displaces only lower ranks, so copies never take turns."""
 
     UNUSED_LAYER = auto()
     UNFINISHED_COPY = auto()
@@ -37,10 +37,10 @@ class Rank(IntEnum):
     USED_SPARE = auto()
 
     UNKNOWN_LAYER = auto()
-    """containerd has not said whether a container or a volume uses it."""
+    """containerd has not said whether a container or a volume uses the layer."""
 
     USED_LAYER = auto()
-    """These go last, because no pull restores a layer that is already unpacked."""
+    """These layers are deleted last, because no pull restores a layer that is already unpacked."""
 
 
 class Limit(Enum):
@@ -48,7 +48,7 @@ class Limit(Enum):
     """The floor of the content store's file system."""
 
     SNAPSHOT_DISK = auto()
-    """The floor of the snapshots' file system, if that is known to be another."""
+    """The floor of the snapshots' file system, if it is known to differ from the content store's."""
 
     SNAPSHOT_INODES = auto()
     LAYER_BUDGET = auto()
@@ -68,10 +68,10 @@ class KeptLayer:
     """The Unix time at which the newest image that uses this layer was pulled."""
 
     is_latest: bool = False
-    """Whether it belongs to the last image pulled from a repository, which a pod may be about to use."""
+    """Whether the layer belongs to a repository's most recently pulled image, which a pod may soon use."""
 
     manifests: frozenset[Digest] = frozenset()
-    """The manifests that list it. Without any, it counts as an image of its own."""
+    """The manifests that list the layer. A layer without manifests counts as an image of its own."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -82,7 +82,7 @@ class StoredCopy:
     rank: Rank
 
     dispensability: float = 0
-    """Within a rank, the highest goes first."""
+    """Within a rank, the copy with the highest value is deleted first."""
 
     blobs: Mapping[Digest, int]
     snapshots: Mapping[Digest, int] = field(default_factory=dict)
@@ -91,7 +91,7 @@ class StoredCopy:
 
 Holding = KeptLayer | StoredCopy
 _Costs = dict[tuple[Limit, Digest, str], int]
-"""The bytes or inodes that each blob or snapshot takes from a limit. Holdings that share it pay once."""
+"""The bytes or inodes that each blob or snapshot takes from a limit. Shared content counts once."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -99,7 +99,7 @@ class DiskState:
     limits: SpaceLimits
 
     content: DiskSpace | None
-    """None if it cannot be measured. Nothing new fits then."""
+    """The content store's disk, or None if it cannot be measured. The mirror then stores nothing new."""
 
     snapshots: DiskSpace | None = None
 
@@ -115,7 +115,7 @@ class DiskState:
     """The manifests of the images that lack a layer already."""
 
     has_unused_images: bool = False
-    """Whether the kubelet has images to remove, which would save kept layers."""
+    """Whether the kubelet could remove images, so that the mirror would delete fewer kept layers."""
 
     has_unpinned_import: bool = False
 
@@ -136,12 +136,12 @@ class DiskState:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Deletions:
     causes: Mapping[Holding, Limit]
-    """What to delete, in order, each with the limit for which it goes."""
+    """The layers and copies to delete, in order, each with the limit that requires its deletion."""
 
     freed: Mapping[Limit, int]
 
     exceeded: frozenset[Limit]
-    """The limits that are exceeded even then. With `added` copies, only those that they count against."""
+    """The limits that stay exceeded after the deletions. With `added` copies, only those copies' limits."""
 
     @property
     def layers(self) -> list[KeptLayer]:
@@ -151,9 +151,10 @@ class Deletions:
 def choose_deletions(
     state: DiskState, *, pull: int = 0, added: Sequence[StoredCopy] = (), needed: Collection[Digest] = ()
 ) -> Deletions:
-    """Return what must go, so that the limits hold after a pull has written `pull` bytes, or with new copies.
+    """Choose deletions so that the limits hold with `pull` more bytes on disk, and with the `added` copies.
 
-    The `needed` layers stay. So do those of the `added` copies, and whatever is not of a lower rank.
+    The `needed` layers and the layers of the `added` copies are never chosen. An added copy displaces only
+    content of a lower rank.
     """
     kept = {layer.digest for layer in state.layers}
     stored: list[Holding] = [*state.layers, *state.copies]
@@ -194,7 +195,7 @@ def choose_deletions(
 
 
 def refusing_limit(state: DiskState, size: int) -> Limit | None:
-    """Return the limit that forbids keeping `size` more bytes of layers, which may displace earlier ones."""
+    """Return the limit that forbids keeping `size` more bytes of layers, even in place of older layers."""
     disk, budget = state.content, state.limits.layer_budget
     if budget is not None and size > budget:
         return Limit.LAYER_BUDGET
@@ -204,15 +205,16 @@ def refusing_limit(state: DiskState, size: int) -> Limit | None:
 
 
 def has_inodes(state: DiskState) -> bool:
-    """Deleting blobs frees hardly any inodes, so a lack of them beside the blobs only stops new ones."""
+    """Return whether the content disk has inodes for new blobs. Deleting old blobs would free hardly any."""
     return state.content is None or state.limits.floor.inode_headroom(state.content) >= 0
 
 
 def headroom(state: DiskState, disk: DiskSpace, *, may_yield: bool = True) -> int:
-    """Return the free bytes above the floor that applies now, which are negative below it.
+    """Return the free bytes above the current floor. The result is negative below the floor.
 
-    The default floor yields while the kubelet has unused images. It then removes those, and need not wait
-    until no kept layer is left. No floor lets it begin while it would also remove an imported image.
+    While the node has unused images, the default floor drops to `SOFT_FLOOR`. The kubelet then removes those
+    images before the mirror has deleted every kept layer. While the kubelet could also remove an imported
+    image, every floor is at least `IMPORT_FLOOR`.
     """
     floor = state.limits.floor
     if state.has_unpinned_import:
@@ -229,7 +231,7 @@ def rank_of(layer: KeptLayer, state: DiskState) -> Rank:
 
 
 def copy_bytes(state: DiskState) -> int:
-    """Return what the copies take from their budget."""
+    """Return the bytes that the copies take from their budget."""
     kept = {layer.digest for layer in state.layers}
     return _totals(_costs(one, state, kept) for one in state.copies)[Limit.COPY_BUDGET]
 
@@ -241,7 +243,7 @@ def _ordered_copies(state: DiskState, rank: Rank) -> list[StoredCopy]:
 def _ordered_layers(state: DiskState, rank: Rank, shortage: float) -> list[KeptLayer]:
     """Return a rank's layers image by image, because a node offers a tag only while it has every layer.
 
-    A shared layer goes with the last of its images, and one that no complete image needs goes first.
+    A shared layer is deleted with the last of its images. Layers that no complete image needs come first.
     """
     layers = [layer for layer in state.layers if rank_of(layer, state) is rank]
     if not layers:
@@ -282,14 +284,14 @@ class _ImagePosition(NamedTuple):
     is_last_holder: bool
 
     smallness: float
-    """So that few images in use go, those that free enough by themselves come first, and then the largest."""
+    """Keeps most running images complete: first an image that frees enough alone, and then the largest."""
 
     pulled_at: float
     manifest: str
 
 
 def _last_holder(manifest: Digest, holders: Iterable[str]) -> str:
-    """Nodes often run short of space together. A hash picks the one that deletes an image last."""
+    """Nodes often run short of space together. A hash picks the node that deletes an image last."""
     return max(holders, key=lambda name: hashlib.sha256(f"{manifest} {name}".encode()).digest())
 
 
@@ -304,7 +306,7 @@ def _costs(holding: Holding, state: DiskState, kept: Collection[Digest]) -> _Cos
     for digest, size in holding.snapshots.items():
         costs[disk, digest, "snapshot"] = costs[Limit.COPY_BUDGET, digest, "snapshot"] = size
     for digest, count in holding.inodes.items():
-        costs[Limit.SNAPSHOT_INODES, digest, "snapshot"] = 2 * count  # its own, and its reserve
+        costs[Limit.SNAPSHOT_INODES, digest, "snapshot"] = 2 * count  # includes the reserve; see `_room`
     return costs
 
 
@@ -316,14 +318,14 @@ def _totals(costs: Iterable[_Costs]) -> Counter[Limit]:
 
 
 def _room(state: DiskState, taken: Mapping[Limit, int], *, may_yield: bool) -> dict[Limit, float]:
-    """A copy never makes the floor yield, because the kubelet would remove that copy first."""
+    """Return each limit's headroom. A new copy never lowers the floor: the kubelet would remove it first."""
     limits, room = state.limits, dict.fromkeys(Limit, math.inf)
     room[Limit.CONTENT_DISK] = headroom(state, state.content, may_yield=may_yield) if state.content else 0
     room[Limit.COPY_BUDGET] = limits.copy_budget - taken[Limit.COPY_BUDGET]
     if limits.layer_budget is not None:
         room[Limit.LAYER_BUDGET] = limits.layer_budget - taken[Limit.LAYER_BUDGET]
     if (disk := state.snapshots) is not None:
-        # No manifest tells how many files a pull will create, so none can be freed for it in advance.
+        # No manifest tells how many files a pull will create, so no inodes can be freed in advance.
         # Instead, warm images leave as many inodes above the floor as they take.
         room[Limit.SNAPSHOT_INODES] = limits.floor.inode_headroom(disk) - taken[Limit.SNAPSHOT_INODES] // 2
         if state.has_two_disks:

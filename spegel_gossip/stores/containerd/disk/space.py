@@ -1,6 +1,6 @@
 """Sizes on containerd's file systems, and the limits of what the mirror stores there.
 
-The defaults suit a kubelet with its own defaults. It rejects and evicts pods below 15 % free, and every five
+The defaults suit a default kubelet, which rejects and evicts pods below 15 % free, and every five
 minutes it removes unused images if less than 16 % is free. The mirror cannot read a kubelet's settings, so
 the installer and the plugin compare them with the floor.
 """
@@ -13,7 +13,7 @@ from typing import Final
 from spegel_gossip.oci.descriptor import Descriptor
 
 EXPANSION: Final = 3
-"""The assumed ratio of a compressed layer's unpacked size to its size. Manifests give only the latter."""
+"""The assumed ratio of a compressed layer's unpacked size to its blob's size, which manifests give."""
 
 DEFAULT_FLOOR_PERCENT: Final = 16
 
@@ -45,14 +45,14 @@ class FreeSpaceFloor:
     size: int = 0
 
     is_soft: bool = False
-    """Whether the floor may yield, so that the kubelet removes unused images. Only the default is soft."""
+    """Whether the floor may drop to `rule.SOFT_FLOOR`. Only the default floor is soft."""
 
     def headroom(self, disk: DiskSpace) -> int:
         """Return the free bytes above the floor. The result is negative below it."""
         return disk.free - max(self.size, disk.share(self.percent))
 
     def inode_headroom(self, disk: DiskSpace) -> float:
-        """Return the free inodes above the floor. A floor in bytes leaves them at the default percentage."""
+        """Return the free inodes above the floor. With a floor in bytes, the default percentage applies."""
         percent = DEFAULT_FLOOR_PERCENT if self.size else self.percent
         return disk.free_inodes - disk.inodes * percent / 100 if disk.inodes else float("inf")
 
