@@ -424,7 +424,10 @@ def redirect_to_drop_in(target: PluginTable, release: Release, main: Path, root:
     is_generated = exists(_under_root(main, root)) and "# k0s_managed=true" in _text(main, root)
     if not is_generated or Path(target.file).parent == drop_ins:
         return target
-    return replace(target, file=str(drop_ins / "registry.toml"), note=f", after `{version_line(release)}`")
+    note = f", after `{version_line(release)}`"
+    if release < _WITH_NEW_PLUGIN:
+        note += " (convert that file before you upgrade k0s to 1.36: docs/platforms.md#k0s)"
+    return replace(target, file=str(drop_ins / "registry.toml"), note=note)
 
 
 def default_table(release: Release) -> PluginTable:

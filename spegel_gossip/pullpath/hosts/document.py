@@ -280,7 +280,7 @@ def _parse_rest(rest: str, document: dict[str, Any], *, removed: Container[str])
     others = {url: table for url, table in _hosts_in(document).items() if url not in removed}
     remedy = "remove the mirror's entry by hand, and check the lines below it"
     try:
-        result = {"host": {}} | _parsed(rest)
+        result: dict[str, Any] = {"host": {}} | _parsed(rest)
     except UneditableFileError as exc:
         raise UneditableFileError(
             f"the file is valid only with the mirror's entry; without it, {exc.explanation.summary}",
