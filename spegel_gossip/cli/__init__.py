@@ -13,6 +13,7 @@ keyring      generates and rotates cluster keys
 hosts        edits containerd's hosts.toml
 cleanup      the chart's uninstall hook
 cleanup_wait waits until that hook has finished on every node
+cleanup_taint removes the taint of `startupTaint.addToNewNodes` for that hook
 state_files  deletes the mirror's state for that hook
 untaint      removes the startup taint
 pull_push    copies images between registries and layouts

@@ -22,7 +22,7 @@ from typing import Any, NoReturn
 import click
 
 from spegel_gossip.cli.cleanup_taint import cleanup_taint
-from spegel_gossip.cli.cleanup_wait import cleanup_wait
+from spegel_gossip.cli.cleanup_wait import begin_stand_in, cleanup_wait, stand_in_option
 from spegel_gossip.cli.hosts import HOSTS_SETTINGS, hosts_config, remove_and_report
 from spegel_gossip.cli.output import print_line
 from spegel_gossip.cli.settings import load_settings, setting_options
@@ -92,6 +92,7 @@ def cleanup_content(**flags: object) -> None:
     envvar="SPEGEL_GOSSIP_CLEANUP_AFTER",
     help="Change nothing while this DaemonSet exists. Needs a ServiceAccount that may get it.",
 )
+@stand_in_option
 def cleanup_node(
     *,
     remove_hosts: bool,
@@ -100,6 +101,7 @@ def cleanup_node(
     remove_state: bool,
     answer: str | None,
     after: str,
+    stand_in: str | None,
     **flags: object,
 ) -> None:
     """Clean up this node once its mirror has stopped."""
@@ -140,6 +142,8 @@ def cleanup_node(
     if address is None:
         print_line("cleanup is done")
     else:
+        if stand_in:
+            begin_stand_in(stand_in, address.host)
         _answer(address)
 
 
