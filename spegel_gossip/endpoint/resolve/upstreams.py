@@ -32,7 +32,7 @@ CHECK_INTERVAL: Final = 10.0
 """Seconds for which a check that did not fail serves all pulls from its registry."""
 
 NEAR: Final = 0.05
-"""Round-trip time in seconds below which every pull opens a connection, even within `CHECK_INTERVAL`."""
+"""Round-trip time in seconds up to which every pull waits for a check, or at least for a connection."""
 
 STUCK_WAIT: Final = 1.0
 """Seconds after which a probe has stalled if it waits where an earlier one has timed out."""
@@ -119,6 +119,9 @@ class Upstreams:
         run: ProbeRun | None = None
         while isinstance(need := decide(situation), Need):
             match need:
+                case Need.CHECK if self._can_check_in_background(name, situation):
+                    run = self._start_check(name) or self.probes.start(name, ProbeKind.CONNECT)
+                    situation = replace(situation, check=NO_RESULT)
                 case Need.CHECK:
                     run = self._start_check(name)
                     result = NO_RESULT if run is None else await self._wait(run, situation, deadline)
@@ -201,6 +204,19 @@ class Upstreams:
         elif registry.check.done.is_set():
             return self.probes.start(name, ProbeKind.CONNECT) if registry.result.round_trip <= NEAR else None
         return registry.check
+
+    def _can_check_in_background(self, name: Reference, situation: Situation) -> bool:
+        """Return whether a pull goes ahead at once, so that its check only serves the next pull.
+
+        If no node holds the image, a check can only make a failure quicker and clearer. That is not worth
+        three round trips to a far registry that has shown no sign of trouble.
+        """
+        if situation.origin is not Origin.ABSENT or self.distance(name.registry) <= NEAR:
+            return False
+        if situation.has_failed or situation.is_suspect:
+            return False
+        latest = self.latest_result(name.registry)
+        return not (latest.outcome.is_failure or latest.has_bad_certificate or self.is_slow_to_fail(name))
 
     async def _add_probe(self, situation: Situation, run: ProbeRun, deadline: float) -> Situation:
         name = run.name

@@ -1,4 +1,4 @@
-"""The real resolver between a model of containerd and `Registry`. The cluster holds every image."""
+"""The real resolver between a model of containerd and `Registry`. The cluster holds what `pull` pulls."""
 
 from dataclasses import dataclass
 from types import SimpleNamespace
@@ -95,6 +95,12 @@ class ResolvingNode:
             await self._mirror.finish_pull(name)
         self.attempts.append(Attempt(repository, has_secret, retry, resolver, began_at, decided_at, is_left))
         return resolver
+
+    async def ask_for_new_image(self, repository):
+        """Send the first request for an image that no node holds. Return whether the mirror has waited."""
+        began_at = trio.current_time()
+        assert not await self._mirror.is_resolved_by_cluster(Reference(HOST, repository, "new", None))
+        return trio.current_time() > began_at
 
     async def ask_as_guest(self, name):
         """Send the first request of a second pod that has no secret."""

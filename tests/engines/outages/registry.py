@@ -50,7 +50,8 @@ class Fault:
 
 
 class Registry:
-    def __init__(self, latency, seed):
+    def __init__(self, latency, seed, round_trip=ROUND_TRIP):
+        self.round_trip = round_trip
         self.latency, self.fault = latency, None
         self.requests = 0
         self.refuses_logins, self.refused_tests = False, 0
@@ -66,11 +67,11 @@ class Registry:
         if not (
             fault and fault.concerns(step, repository, is_guest=is_guest) and self._rng.random() < fault.share
         ):
-            await trio.sleep(ROUND_TRIP + self.latency * (step in HTTP_STEPS))
+            await trio.sleep(self.round_trip + self.latency * (step in HTTP_STEPS))
             return None
         if fault.failure in {"dropped", "silent"}:
             await trio.sleep_forever()
-        await trio.sleep(ROUND_TRIP + (SLOW_ERROR if fault.failure == "slow 5xx" else fault.delay))
+        await trio.sleep(self.round_trip + (SLOW_ERROR if fault.failure == "slow 5xx" else fault.delay))
         return fault.failure
 
     @contextmanager
@@ -95,7 +96,7 @@ class Registry:
             for target, name, value in (
                 (dial, "_look_up", look_up),
                 (dial, "_connect", connect),
-                (dial, "round_trip_of", lambda _: ROUND_TRIP),
+                (dial, "round_trip_of", lambda _: self.round_trip),
                 (httpcore, "AsyncConnectionPool", lambda network_backend, **_: _Pool(self, network_backend)),
                 (trio.to_thread, "run_sync", run_sync),
                 (all_hosts, "LAG_SAMPLE_INTERVAL", 1e6),  # A virtual clock never lags.
