@@ -196,6 +196,7 @@ def _tls_context(
 ) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.verify_flags = VERIFY_FLAGS
+    context.hostname_checks_common_name = False  # containerd reads only the subject alternative names
     if authorities is None:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE

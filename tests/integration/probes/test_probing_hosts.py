@@ -323,6 +323,37 @@ async def test_behind_an_unknown_ca_only_a_failure_is_believed(
     assert (result.outcome, result.digest, result.has_bad_certificate) == (outcome, None, is_named)
 
 
+@pytest.mark.parametrize(
+    ("common_name", "hosts", "is_accepted"),
+    [
+        ("registry.shop.test", (), False),
+        ("*.shop.test", (), False),
+        ("registry.shop.test", ("other.shop.test",), False),
+        ("other", ("reg*.shop.test",), False),
+        ("other", ("Registry.shop.test",), True),
+        ("other", ("*.shop.test",), True),
+    ],
+)
+async def test_only_a_certificates_alternative_names_count_as_in_containerd(
+    serve, tmp_path, common_name, hosts, is_accepted, mock_clock
+):
+    trio.socket.set_custom_hostname_resolver(NoRecords())
+    files = Authority(tmp_path).issue(common_name, hosts=hosts)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(files.certificate, files.key)
+    url, _ = await serve(response(200), tls=tls)
+    (tmp_path / "etc").mkdir()
+    (tmp_path / "etc/hosts").write_text("127.0.0.1 registry.shop.test\n")
+
+    url = url.replace("127.0.0.1", "registry.shop.test")
+    result = await probe(url, root=tmp_path, ca_files=(str(files.authority),))
+
+    assert (result.outcome is ProbeOutcome.FOUND, result.has_bad_certificate) == (
+        is_accepted,
+        not is_accepted,
+    )
+
+
 async def test_a_client_certificate_is_presented_and_an_unreadable_one_is_no_outage(
     serve, files, tls, mock_clock
 ):
