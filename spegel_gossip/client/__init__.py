@@ -1,4 +1,4 @@
-"""The OCI registry client behind `pull`, `push` and the registry check of `doctor`.
+"""The OCI registry client behind `pull` and `push`.
 
 The node does not import this package. Nothing here logs or prints: progress goes to a `ProgressListener`, and
 each error message says what to do next.

@@ -11,4 +11,5 @@ ports         what holds a local port, and which ports outgoing connections may 
 routes        the kernel's routing tables
 round_trip    a connection's round-trip time, as the kernel has measured it
 certificates  the rules by which a TLS client verifies a server
+challenges    the parser of a registry's authentication challenges
 """

@@ -11,21 +11,20 @@ import json
 import math
 import os
 import platform
-import re
 import socket
 import ssl
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from http.client import responses
 from typing import Final
 from urllib.parse import unquote, urlencode, urljoin, urlsplit
-from urllib.request import parse_http_list
 
 import httpcore
 import trio
 
+from spegel_gossip.net.challenges import Challenge, parse_challenges_untrusted
 from spegel_gossip.net.handshakes import HandshakeGuard
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
@@ -69,9 +68,6 @@ _UNKNOWN_ISSUER: Final = frozenset({2, 18, 19, 20, 21})
 """OpenSSL's verification errors that a missing CA explains."""
 
 NOT_TLS: Final = "server gave HTTP response to HTTPS client"
-
-_SCHEME: Final = re.compile(r"([\w-]+)(?:\s+(?![\s=])|$)")
-
 
 _BY_STATUS: Final = {
     200: ProbeOutcome.FOUND,
@@ -143,6 +139,7 @@ class _Response:
     headers: dict[str, str]
     body: bytes
     url: str
+    challenges: tuple[Challenge, ...]
 
     @property
     def is_html(self) -> bool:
@@ -362,7 +359,7 @@ class _Exchange:
 
     async def _request_token(self, response: _Response, repository: str) -> _Response | None:
         """Return the token service's response, or None if `response` is no challenge for a token."""
-        token_url = _token_url(response.headers.get("www-authenticate", ""), repository)
+        token_url = _token_url(response.challenges, repository)
         if response.status != 401 or token_url is None:
             return None
         self._token_url = token_url
@@ -425,12 +422,12 @@ class _Exchange:
         self._deadline.deadline = math.inf
         self._response_seconds = max(self._response_seconds, trio.current_time() - began_at)
         self._status = response.status
-        fields: dict[str, str] = {}
+        fields: dict[str, list[str]] = {}
         for key, value in response.headers:
-            field = key.decode().lower()
-            text = value.decode("latin-1")
-            fields[field] = f"{fields[field]}, {text}" if field in fields else text
-        return _Response(response.status, fields, bytes(body), url)
+            fields.setdefault(key.decode().lower(), []).append(value.decode("latin-1"))
+        headers = {name: ", ".join(values) for name, values in fields.items()}
+        challenges = parse_challenges_untrusted(fields.get("www-authenticate", ()))
+        return _Response(response.status, headers, bytes(body), url, challenges)
 
     async def _trace(self, event: str, info: Mapping[str, object]) -> None:
         await self._handshakes.trace(event, info)
@@ -503,17 +500,9 @@ def _status_text(status: int) -> str:
     return f"HTTP {status} {responses.get(status, '')}".rstrip()
 
 
-def _token_url(challenges: str, repository: str) -> str | None:
-    """Return the token URL of the `Bearer` challenge in a `WWW-Authenticate` header, if it has one."""
-    scheme = ""
-    parameters: dict[str, str] = {}
-    for item in parse_http_list(challenges):
-        if (start := _SCHEME.match(item)) is not None:
-            scheme = start[1].lower()
-            item = item[start.end() :]
-        if scheme == "bearer":
-            key, _, value = item.partition("=")
-            parameters.setdefault(key.strip().lower(), value.strip(' "'))
+def _token_url(challenges: Iterable[Challenge], repository: str) -> str | None:
+    """Return the token URL of the first `Bearer` challenge, if there is one."""
+    parameters: Mapping[str, str] = next((one.parameters for one in challenges if one.scheme == "bearer"), {})
     if not (realm := parameters.get("realm")):
         return None
     query = {"scope": parameters.get("scope") or f"repository:{repository}:pull"} if repository else {}
@@ -526,7 +515,7 @@ def _is_manifest(content: bytes) -> bool:
     """Return whether this is a manifest or an index of any schema."""
     try:
         document = json.loads(content)
-    except ValueError:
+    except (ValueError, RecursionError):
         return False
     return isinstance(document, dict) and (
         "schemaVersion" in document or str(document.get("mediaType")) in MANIFESTS
