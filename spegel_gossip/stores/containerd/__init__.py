@@ -5,7 +5,7 @@ watcher   keeps the inventory in sync, reconnecting as needed
 listing   lists and looks up content
 service   the gRPC client
 copies/   the images that the mirror itself stores: spares, warm images and private prefetches
-disk/     how much the mirror stores, and when it gives way
+disk/     how much the mirror stores, and what it deletes when space runs low
 verifier  detects and aborts corrupt downloads
 puller    pulls images through CRI
 config    connection settings

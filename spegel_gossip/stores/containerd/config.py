@@ -46,8 +46,8 @@ class ContainerdConfig:
     ping_interval: float = 30.0
     """Seconds between health checks of containerd.
 
-    The checks are needed because a hung containerd does not close its connections. No pull waits for them,
-    and each one makes grpc's threads poll for several seconds.
+    The checks are needed because a hung containerd does not close its connections. They are rare, because no
+    pull waits for a check, and each check makes grpc's threads poll for several seconds.
     """
 
     reconcile_interval: float = 300.0
@@ -60,7 +60,10 @@ class ContainerdConfig:
     """Maximum reconnect delay in seconds. Reconnection never gives up."""
 
     socket_poll_interval: float = 0.5
-    """Maximum reconnect delay in seconds without a socket. k3s pulls soon after it has started containerd."""
+    """Maximum reconnect delay in seconds while containerd's socket is missing or refuses connections.
+
+    The delay is short, because k3s pulls images soon after it has started containerd.
+    """
 
     def __post_init__(self) -> None:
         if not self.address.is_absolute():

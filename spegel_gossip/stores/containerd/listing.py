@@ -21,7 +21,7 @@ from spegel_gossip.stores.inventory import ImageRecord
 from spegel_gossip.util.node_files import is_in_pod
 
 TEST_DOWNLOADS = 2
-"""A garbage collection can remove one before it is seen."""
+"""Attempts of `_shows_downloads`. A garbage collection can remove a test download before it is seen."""
 
 TEST_TIMEOUT = 5.0
 
@@ -73,7 +73,8 @@ def choose_root(
 
     The path that containerd reports is tried first, then the `configured` one. Inside a pod, either may lead
     to an unrelated directory, or to the old copy of a store that has moved. A directory must therefore have
-    one of the `listed` blobs, and in doubt show a new download. If there are no blobs, it need not exist.
+    one of the `listed` blobs. If the directory could still be an old copy, a test download must appear in it.
+    Outside a pod, the directory of an empty store need not exist yet.
     """
     exported = service.content_root()
     paths = dict.fromkeys(Path(one) for one in (exported, configured / CONTENT_PLUGIN) if one)
@@ -91,14 +92,14 @@ def choose_root(
 
 
 def _has_sample(service: ContainerdService, root: ContentRoot, sample: Collection[Digest]) -> bool:
-    """Return whether a directory has one of the blobs, unless containerd has deleted them all meanwhile."""
+    """Return True if a directory has one of the blobs, or if containerd has deleted them all meanwhile."""
     return any(root.blob_size(one) is not None for one in sample) or all(
         service.blob_size(one) is None for one in sample
     )
 
 
 def _shows_downloads(service: ContainerdService, root: ContentRoot) -> bool:
-    """Have containerd begin an empty download, and look for it. Return True if none can begin."""
+    """Return whether an empty test download appears in a directory, or True if containerd refuses it."""
     blob = Descriptor(Digest.parse(f"sha256:{0:064}"), 0, "application/octet-stream")
     with suppress(SpegelGossipError), closing(service.writer(blob, lease="", timeout=TEST_TIMEOUT)) as writer:
         writer.open()

@@ -36,7 +36,7 @@ _FAILED_PULL: Final = "failed to pull"
 _STATUS = re.compile(
     r"(?:unexpected status(?: from \w+ request to \S+| code \S+)?|with status code \[[^\]]*\]): (\d{3})\b"
 )
-"""How each release from 1.6 reports a response. The registry has written whatever follows the number."""
+"""Matches the HTTP status in an error of containerd 1.6 or later. Any text after it is from the registry."""
 
 _BY_STATUS = {401: PullProblem.UNAUTHORISED, 403: PullProblem.UNAUTHORISED, 404: PullProblem.UNKNOWN_IMAGE}
 
@@ -83,7 +83,7 @@ class ContainerdPuller:
         return False
 
     async def discard(self, digest: Digest) -> None:
-        """Remove what a cancelled pull has begun to download of a blob."""
+        """Delete the partial download of a blob that a cancelled pull has left."""
 
         def abort(service: ContainerdService) -> None:
             for ref in _ingests_of(digest, service):
@@ -99,7 +99,7 @@ def _ingests_of(digest: Digest, service: ContainerdService) -> list[str]:
 
 def _start_pull(service: ContainerdService, image: str, login: PullLogin | None) -> Any:  # noqa: ANN401  # grpc's future
     request = cri_pb2.PullImageRequest(image=cri_pb2.ImageSpec(image=image))
-    # As from the kubelet, it names no server, so containerd offers it to the mirror too.
+    # Like the kubelet's logins, this login names no server, so containerd offers it to the mirror too.
     if login is not None and login.identity_token:
         request.auth.identity_token = login.identity_token  # containerd would ignore it beside a username
     elif login is not None:
@@ -127,7 +127,7 @@ def _translate_error(exc: Exception, redact: Callable[[str], str] = str) -> Pull
     code = exc.code() if isinstance(exc, grpc.Call) else None
     details = redact(str(exc.details() if isinstance(exc, grpc.Call) else exc))
     if _FAILED_PULL in details and code is not grpc.StatusCode.NOT_FOUND:
-        code = None  # It describes what the pull has met, such as a registry's timeout, and not containerd.
+        code = None  # The code describes the pull's error, such as a registry's timeout, not containerd.
     if code is grpc.StatusCode.UNIMPLEMENTED:
         return PullFailedError(
             PullProblem.UNSUPPORTED,

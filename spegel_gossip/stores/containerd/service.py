@@ -1,6 +1,6 @@
 """A client for containerd's gRPC API. Only this module and `puller` import grpc.
 
-All calls block and run in worker threads, because grpcio does not support trio. Each has a deadline,
+All calls block and run in worker threads, because grpcio does not support trio. Each call has a deadline,
 because trio cannot cancel a thread. The generated stubs are untyped, so their results are converted here.
 """
 
@@ -78,7 +78,7 @@ GC_REFERENCE = "containerd.io/gc.ref.content."
 """The prefix of containerd's reference labels, which protect the named blob from garbage collection."""
 
 SOURCE_LABEL = "containerd.io/distribution.source."
-"""Followed by a host, the label that lists the repositories from which containerd has pulled a blob."""
+"""The prefix of the label that lists the repositories from which a blob was pulled. The host follows."""
 
 LEASE_LIFETIME = timedelta(hours=6)
 """The lifetime of a containerd lease, which protects content from garbage collection.
@@ -292,7 +292,7 @@ class ContainerdService:
         return [record for record in records if record is not None]
 
     def images_in_use(self) -> set[str]:
-        """Return the IDs or names of the images that a container runs or mounts, even a stopped one."""
+        """Return the IDs or names of the images that a container runs or mounts, even if stopped."""
         # CRI knows the image IDs of its containers, which stay valid when a tag moves.
         others = containers_pb2.ListContainersRequest(filters=['labels."io.cri-containerd.kind"!=container'])
         found = {str(one.image) for one in self._call(self._containers.List, others).containers}
@@ -318,7 +318,10 @@ class ContainerdService:
         return set() if response is None else {str(one.image.image) for one in response.status.mounts}
 
     def pinned_images(self) -> set[str]:
-        """Return the IDs of the images that the kubelet never removes. Old containerds ignore the label."""
+        """Return the IDs of the images that CRI reports as pinned, which the kubelet never removes.
+
+        The images' labels do not show this, because old releases of containerd ignore the label for pinning.
+        """
         if self.cri_config() is None:
             return set()
         listed = self._call(self.cri_images.ListImages, cri_pb2.ListImagesRequest()).images

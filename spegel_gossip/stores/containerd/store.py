@@ -54,7 +54,7 @@ class ContainerdStore(InventoriedStore):
         self._watcher = ContainerdWatcher(config, self._inventory, on_wrong_blob=on_wrong_blob)
         self.link = self._watcher.link
         self.verifier = self._watcher.verifier
-        """Its task is not part of `run`."""
+        """The caller must start the verifier's task, which `run` does not include."""
 
         self.puller = ContainerdPuller(config, self.link)
 
@@ -113,7 +113,7 @@ class ContainerdStore(InventoriedStore):
         return self._watcher.ingests.open(root, digest)
 
     def open_ingest(self, ref: str, size: int) -> PartialBlob | None:
-        """Open the file of a download by its name, or return None if there is none that can be read."""
+        """Open the file of the download named `ref`. Return None if the file is missing or unreadable."""
         if (root := self._watcher.disk.root) is not None:
             with suppress(OSError):
                 for ingest_id in root.ingest_ids():
@@ -129,7 +129,7 @@ class ContainerdStore(InventoriedStore):
         return self._inventory.tags[name]
 
     async def refresh_image(self, name: str) -> None:
-        """List an image record and its hidden manifests, without waiting for containerd's event."""
+        """Add an image record and its hidden manifests to the inventory, ahead of containerd's event."""
         await self._watcher.refresh_image(name)
 
     async def stored_at(self, digest: Digest) -> float | None:

@@ -41,7 +41,7 @@ COMMIT_TIMEOUT: Final = 5.0
 """Seconds to wait for containerd to commit a fully downloaded blob before the mirror checks its digest."""
 
 SETTLE_TIMEOUT: Final = 1.5
-"""Seconds for which a new pull waits for the check of what an earlier attempt has left."""
+"""Seconds for which a new pull waits while the uncommitted downloads of an earlier attempt are hashed."""
 
 HASH_CHUNK_BYTES: Final = 4 << 20
 """Bytes hashed between cancellation checks."""

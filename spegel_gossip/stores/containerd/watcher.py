@@ -61,7 +61,10 @@ over 5 s. A blob that is still unlisted afterwards is assumed to belong to anoth
 """
 
 ATTEMPT_AFTER_EVENT = 5
-"""The retry with which a lookup begins if containerd reports new blobs. Its event usually comes first."""
+"""The retry number at which a blob's lookup starts, if containerd sends events for new blobs.
+
+The lookup is thereby delayed, so that the event usually arrives first and makes the lookup unnecessary.
+"""
 
 BLOB_BURST = 256
 """The number of blobs to process before yielding to other tasks, about 2 ms of work."""
@@ -85,7 +88,7 @@ containerd creates the namespace on the first pull.
 
 @dataclass(slots=True)
 class _Meanwhile:
-    """What has become known since a full listing began."""
+    """The blob removals and image lookups that have happened since a full listing began."""
 
     removed: set[Digest] = field(default_factory=set)
     images: dict[str, ImageRecord | None] = field(default_factory=dict)
@@ -226,7 +229,7 @@ class ContainerdWatcher:
             self.queue.reconcile(after=COLLECTION_INTERVAL)
 
     def _on_blob_event(self, digest: Digest, size: int) -> None:
-        """Add a blob without a lookup if its file confirms the event, and no listing can undo that."""
+        """Add a blob without a lookup if its file confirms the event, and no full listing is running."""
         root, is_listing = self.disk.root, self._meanwhile is not None
         with suppress(OSError):  # the lookup reports it
             if root is not None and not is_listing and root.blob_size(digest) == size:
@@ -433,7 +436,7 @@ class ContainerdWatcher:
 
 
 def _require_threads() -> None:
-    """Check before subscribing, because a gRPC channel hangs for good if it cannot start its thread."""
+    """Raise an error unless threads can start. A gRPC channel that cannot start its thread hangs forever."""
     if not has_spare_threads():
         raise ContentStoreUnavailableError(
             "the mirror cannot start the threads that follow containerd",

@@ -1,8 +1,8 @@
-"""Brings an image from peers into containerd, as a spare, a warm image or a private prefetch.
+"""Downloads an image from peers into containerd, as a spare, a warm image or a private prefetch.
 
-The layers are read as the swarm's follower, so they may still be arriving at the first node. One is unpacked
-while the next arrives. The manifests and the record come last, so an unfinished copy has no name, and the end
-of its containerd lease leaves nothing behind.
+The copier joins the swarm as a follower, so it can read layers that the first node is still downloading. One
+layer is unpacked while the next layer arrives. The manifests and the record are stored last. An unfinished
+copy therefore has no name, and containerd deletes its blobs when the copy's containerd lease ends.
 
 The record is a containerd image named `spare.invalid/...`. Under its real name, a pod could use the copy
 without a pull, and so without the registry's access checks. The record's labels hold the real name and
@@ -10,7 +10,7 @@ protect the blobs and snapshots from garbage collection, so deleting the record 
 
 The name has neither a tag nor a digest, because CRI reports an image's first tag and first digest in the
 status of every pod that uses the image. The kubelet sees a copy as an unused image and may remove it. For an
-unpacked copy it sees a `placeholder`, and the image's own manifests are `hidden`.
+unpacked copy, the kubelet sees a `placeholder`, and the image's own manifests are `hidden`.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ WATCH_INTERVAL: Final = 0.1
 """Seconds between checks of a copy's progress and disk space."""
 
 PULL_SILENCE: Final = 5.0
-"""Seconds without progress of a pull that has taken over a blob, after which the copy tries it again."""
+"""Seconds for which a pull that has taken over a blob may stall before the copy downloads the blob again."""
 
 HOLDER_DELAYS: Final = (0.05, 0.2, 0.5, 1.0, 2.0)
 """Seconds between attempts to find a manifest, which the first node may not have advertised yet."""
@@ -100,7 +100,7 @@ class ImageCopier:
     is_paused: Callable[[], bool]
 
     share: Callable[[Image], None]
-    """Lets the filters pass an image's blobs before it has a record, so that other copies can read them."""
+    """Lets the filters pass an image's blobs before the image has a record, so that peers can read them."""
 
     prepare: Callable[[Image], Awaitable[None]]
     """Looks up when the original was pulled or imported, so that the copy is advertised with that time."""
@@ -165,12 +165,12 @@ class ImageCopier:
         return image
 
     async def adopt(self, image: Image, kind: CopyKind) -> None:
-        """Record a stored image as a copy. If a pull has unpacked it, its config protects the snapshots."""
+        """Record a stored image as a copy. The config's labels protect any snapshots that a pull made."""
         async with self.deleter.protecting(kind):
             await self._record(image, kind, await self._read_manifests(image), {})
 
     async def let_pull_take_over(self, manifest: Digest) -> bool:
-        """Return whether the pull that has requested a manifest may go on, or should ask again."""
+        """Return whether the pull that has requested a manifest may continue. If not, it must retry."""
         jobs = (job for job in self._jobs if manifest in {one.digest for one in job.image.manifests})
         leases = [job.kind.containerd_lease for job in jobs if job.kind.is_unpacked]
         return not leases or await self.unpacker.wait_for_current_layer(leases)

@@ -1,7 +1,7 @@
 """Deletes the image records and containerd leases of copies. containerd then collects what they protected.
 
-A containerd lease protects a copy until it has a record. Both outlast the mirror, so each deletion can be
-repeated after a crash.
+A containerd lease protects a copy until it has a record. Leases and records outlast the mirror, so each
+deletion can be repeated after a crash.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class CopyDeleter:
 
     @asynccontextmanager
     async def protecting(self, kind: CopyKind) -> AsyncIterator[None]:
-        """Hold the kind's containerd lease within the block. What has no record afterwards is deleted."""
+        """Hold the kind's containerd lease in the block. Blobs without a record are deleted afterwards."""
         await self.delete_stale_leases()
         try:
             await self._link.call(lambda service: service.create_lease(kind.containerd_lease))
@@ -64,7 +64,7 @@ class CopyDeleter:
 def delete_pulled_names(service: ContainerdService, pull: PrivatePull) -> None:
     """Delete the records that only a private prefetch's pull has made. This call blocks."""
     names = [one.name for one in pull.own_records(service.images())]
-    # A container is the only sign of a pod's pull beside the prefetch's, or after a crash in its middle.
+    # A container is the only sign that a pod pulled the image during the prefetch, or after a crash in it.
     if names and service.images_in_use().isdisjoint(names):
         for name in names:
             service.delete_image(name)

@@ -44,12 +44,12 @@ WRITEBACK_INTERVAL: Final = 0.5
 """Seconds between the starts of two passes over an unfinished layer, for every thousand of its files."""
 
 IDLE_UNWRITTEN_BYTES: Final = 8 << 20
-"""The unwritten data, beyond the snapshot's own, that does not put off a flush of the whole file system."""
+"""How much unwritten data other programs may have before a flush of the whole file system is postponed."""
 
 
 @contextmanager
 def watching_for_errors(directory: Path | None) -> Iterator[int | None]:
-    """Open a descriptor to which a file system reports each failed write, even if another program is told."""
+    """Open a descriptor to which a file system reports each failed write, whoever else is notified."""
     if directory is None:
         yield None
         return
@@ -73,7 +73,7 @@ class SnapshotFlush:
     mounts: Sequence[bytes]
 
     file_system: int | None
-    """From `watching_for_errors`, and older than the snapshot."""
+    """The descriptor from `watching_for_errors`. It must be opened before the snapshot is created."""
 
     _written: writeback.TreePass = field(default_factory=writeback.TreePass, init=False)
 
@@ -91,7 +91,7 @@ class SnapshotFlush:
             self._written = await _on_disk(writeback.write_tree, directory)
 
     async def commit_metadata(self) -> bool:
-        """Finish the flush after `write_data`. Return False if only `flush_file_system` can."""
+        """Finish the flush after `write_data`. Return False if `flush_file_system` is needed instead."""
         directory = self.snapshotter.directory_of(self.mounts)
         if directory is None or not await self._is_all_data_written(directory):
             return False

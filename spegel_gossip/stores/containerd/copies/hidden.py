@@ -1,9 +1,10 @@
 """Keeps the manifests of a warm or prefetched image hidden from containerd until a pod pulls it.
 
-containerd does not request a manifest that it stores, but only that request earns a login its grant, or
-renews the image at its registry. So the manifest is stored in a *wrapper*: a blob with the same bytes and a
-suffix, and therefore another digest. The copy's record names and protects its wrappers, so they last exactly
-as long as the copy, even without a mirror. The store serves the manifest under its own digest.
+containerd does not request a manifest that it stores, but the mirror needs that request to record a grant for
+the pull's login, and to renew the image at its registry. So the manifest is stored in a *wrapper*: a blob
+with the same bytes and a suffix, and therefore another digest. The copy's record names and protects the
+wrappers, so they last exactly as long as the copy, even without a mirror. The store serves the manifest under
+the manifest's original digest.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores.inventory import HiddenManifest, ImageRecord, Inventory
 
 _SUFFIX: Final = b"\nspegel-gossip: a hidden manifest\n"
-"""Not JSON, so that no wrapper is the manifest of another image."""
+"""The suffix is not JSON, so that no wrapper is the manifest of another image."""
 
 
 def hide(manifests: Mapping[Descriptor, bytes]) -> tuple[list[HiddenManifest], dict[Descriptor, bytes]]:

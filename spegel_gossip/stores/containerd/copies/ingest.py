@@ -17,7 +17,7 @@ from spegel_gossip.stores.containerd.store import ContainerdStore
 
 @dataclass(frozen=True, slots=True)
 class CopyIngest:
-    """A `BlobSink`. The store reports no events for it, so it is not mistaken for a pull's download."""
+    """A `BlobSink`. The store reports no events for this download, so it is not mistaken for a pull."""
 
     store: ContainerdStore
     blob: Descriptor

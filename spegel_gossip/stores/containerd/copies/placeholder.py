@@ -4,7 +4,8 @@ CRI starts a pod from any image that it lists, if the pod names the image's ID, 
 secret then. A warm image's record therefore points at a placeholder with an ID of its own and no files. The
 kubelet can still remove the placeholder as an unused image, which frees the warm image.
 
-It names no layers, because containerd would import it only if they were all stored and it could unpack them.
+The placeholder lists no layers, so that every version of containerd can import it from an export. The kubelet
+therefore does not count the space that the removal frees, and may remove more unused images in that pass.
 """
 
 from __future__ import annotations

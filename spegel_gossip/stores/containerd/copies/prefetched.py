@@ -1,12 +1,12 @@
 """Stores the images that were prefetched with a pull secret.
 
-The kubelet starts any pod from an image that it finds on its node, and takes one that it has not pulled
-itself for preloaded, by default even in Kubernetes 1.35. So such an image is stored as a warm image is:
-unpacked, behind a `placeholder`, without its name or its ID. A pod must still pull it, which checks the pod's
-secret and downloads nothing.
+The kubelet starts any pod from an image that it finds on its node, and checks no pull secret for an image
+that it did not pull itself. That is the default even in Kubernetes 1.35. So a prefetched image is stored like
+a warm image: unpacked, behind a `placeholder`, without its name or its ID. A pod must still pull the image.
+That pull checks the pod's secret and downloads nothing.
 
-Unlike a warm image, it has no budget and needs no setting. It stays until the node pulls the image, or the
-kubelet removes the placeholder.
+Unlike a warm image, a prefetched image has no budget and needs no setting. It stays until the node pulls the
+image, or the kubelet removes the placeholder.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ CANCEL_DELAY: Final = 1.0
 """Seconds after an interrupted pull in which containerd may still name the image."""
 
 RETRY_INTERVAL: Final = 1.0
-"""Seconds between attempts to delete a pull's names. They go on until one succeeds."""
+"""Seconds between attempts to delete a pull's names. The attempts continue until the names are gone."""
 
 _REFUSALS: Final = (PullProblem.UNAUTHORISED, PullProblem.UNKNOWN_IMAGE)
 
@@ -88,7 +88,7 @@ class PrefetchedImages:
     ) -> Digest:
         async with self._lock:
             try:
-                # Otherwise an earlier pull's names would count as a pod's.
+                # Otherwise an earlier pull's names would be mistaken for those of a pod's pull.
                 await self._replace_names(describe)
                 self._reported.clear()
                 await self._pull_with_journal(name, pull)
@@ -125,7 +125,7 @@ class PrefetchedImages:
                 )
 
     async def _replace_names(self, describe: DescribeImage) -> Digest | None:
-        """Replace the records of the journal's pull with a placeholder. Delete them even if that fails.
+        """Delete the records of the journal's pull, after an attempt to store a placeholder instead.
 
         Return the digest of the image that had the pull's name, if any.
         """

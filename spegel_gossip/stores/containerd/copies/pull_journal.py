@@ -1,7 +1,7 @@
-"""Records a private prefetch's pull on disk until its names are deleted, so that a crash cannot leave them.
+"""Records a private prefetch's pull on disk, so that its image names are deleted even after a crash.
 
-CRI cannot label what it pulls. So the prefetch's names are those that containerd did not have before, unless
-something shows that a pod has pulled the image too.
+CRI cannot label the images that it pulls. A name is therefore attributed to the prefetch if containerd did
+not have the name before the pull, unless the image records show that a pod has pulled the image too.
 """
 
 from __future__ import annotations
@@ -36,7 +36,10 @@ class PrivatePull(msgspec.Struct, frozen=True):
         Reference.parse(self.name)
 
     def own_records(self, records: Sequence[ImageRecord]) -> list[ImageRecord]:
-        """Return the records that only this pull has made. The last is `name`, which leads to the others."""
+        """Return the records that only this pull has made.
+
+        The record called `name` comes last, because an interrupted deletion needs it to find the others.
+        """
         root = next((one.target.digest for one in records if one.name == self.name), None)
         if root is None:
             return []

@@ -23,7 +23,9 @@ SPARE_LABEL: Final = "spegel-gossip/spare-of"
 
 
 class CopyKind(Enum):
-    """`prefix` begins the last part of a record's name. It is short, because names are limited in length.
+    """The purpose of a copy.
+
+    `prefix` begins the last part of a record's name. The prefix is short, because names have a length limit.
 
     `containerd_lease` protects an unfinished copy from garbage collection. Every copy of a kind uses the same
     name, so that the mirror can find and delete a lease that a crash has left.
@@ -38,7 +40,7 @@ class CopyKind(Enum):
 
     @classmethod
     def of(cls, record_name: str) -> CopyKind | None:
-        """Return None unless the record is a copy. One with a tag is a spare, as 0.3.0 named them."""
+        """Return None unless the record is a copy. A copy with a tag is a spare from release 0.3.0."""
         if not record_name.startswith(SPARE_PREFIX):
             return None
         last = "" if ":" in record_name else record_name.rpartition("/")[2]

@@ -32,7 +32,7 @@ WITH_SYNC_FS: Final = (1, 7, 14)
 """The first release of containerd that flushes a layer to disk on request."""
 
 EXTRACTION: Final = "extract-"
-"""The prefix of an unfinished layer's snapshot. Its name ends with a space and the layer's chain ID."""
+"""The prefix of an unfinished layer's snapshot. The snapshot's name ends with a space and the chain ID."""
 
 _PLUGIN_TYPE: Final = "io.containerd.snapshotter.v1"
 _EMPTY_TAR: Final = bytes(1024)
@@ -51,7 +51,7 @@ class Snapshotter:
     name: str
 
     root: Path
-    """Its directory as containerd sees it. The kubelet calls that file system `imagefs`."""
+    """The snapshotter's directory as containerd sees it. The kubelet calls that file system `imagefs`."""
 
     directory: Path | None
     """The directory of its snapshots as this process sees it, or None if it is not mounted or readable."""
@@ -95,7 +95,7 @@ class SnapshotService(ContainerdService):
         self._diff: Any = diff_pb2_grpc.DiffStub(self._channel)
 
     def find_snapshotter(self) -> Snapshotter:
-        """Return CRI's snapshotter, which only its directory identifies in every version of containerd."""
+        """Return CRI's snapshotter. It is identified by its directory, which every containerd reports."""
         request = introspection_pb2.PluginsRequest(filters=[f"type=={_PLUGIN_TYPE}"])
         plugins = self._call(self._introspection.Plugins, request).plugins
         roots = {str(one.id): Path(one.exports["root"]) for one in plugins if "root" in one.exports}

@@ -73,7 +73,8 @@ class ContainerdSpares:
     ) -> None:
         """`on_evicted` is called for each image that another program, usually the kubelet, has removed.
 
-        `on_given_up` is called for each that the keeper has deleted. `has_budget` is false for the default.
+        `on_given_up` is called for each copy that the keeper has deleted. `has_budget` is whether the
+        operator has set `--spare-budget`.
         """
         self._copier, self._platform = copier, normalize(copier.platform)
         self._unpacker = copier.unpacker if warms_images else None
@@ -265,7 +266,7 @@ class ContainerdSpares:
             self._unpacked[image.key] = {layer.digest: usage for layer, usage in usages if usage}
 
     def _sized(self, ranked: Iterable[tuple[Image, Rank, float]]) -> list[StoredCopy]:
-        """Return what each image takes, or will take. Of an unfinished copy, return what it has written."""
+        """Return each image's disk usage once stored. For an unfinished copy, return its usage so far."""
         own = {blob.digest for one in self.images.values() if one.is_used for blob in one.image.parts}
         kept = {one.digest for one in self._keeper.labels.kept}
         may_discard = self._keeper.labels.may_discard()
@@ -299,7 +300,7 @@ class ContainerdSpares:
         return copies
 
     def _is_native(self, config: ImageConfig) -> bool:
-        """Exclude fallback architectures, which also run here: containerd prefers the native one."""
+        """Return False even for a fallback architecture, because containerd prefers the native image."""
         is_same = normalize(config.platform).architecture == self._platform.architecture
         return is_same and runs(config.platform, self._platform)
 

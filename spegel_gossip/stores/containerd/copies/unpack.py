@@ -1,17 +1,18 @@
 """Unpacks warm images into the snapshotter that CRI uses.
 
-A pull skips each layer for which a snapshot named after the layer's chain ID exists, and never repairs it. So
-a snapshot made here is what containerd's own unpacker would have made, or there is none:
+A pull skips each layer for which a snapshot named after the layer's chain ID exists, and never repairs the
+snapshot. So this module names a snapshot only if containerd's own unpacker would have made the same snapshot:
 
-- It has the same labels, and its content is checked against the image's config.
-- It is flushed to disk before it gets its name, whether or not `image_pull_with_sync_fs` is set.
+- The snapshot has the same labels, and its content is checked against the image's config.
+- The snapshot is flushed to disk before it gets its name, whether or not `image_pull_with_sync_fs` is set.
 - Layers whose result depends on containerd's settings or version, such as encrypted ones, are declined.
 
-Unpacking gives way to pulls: a pull interrupts the current layer, which starts again afterwards. That is
-bounded, because a node may never be free of pulls.
+A pull of another image interrupts the current layer, which starts again after the pull. The total wait is
+limited, because a node may never be free of pulls.
 
-A pull of the same image takes the work over. It would repeat a layer that has no snapshot yet, so it first
-waits for the current one. The pull unpacks the remaining layers faster, because it does not flush them.
+A pull of the same image takes the work over. The pull first waits for the current layer, which it would
+otherwise unpack again. The pull unpacks the remaining layers faster, because it does not flush them. It also
+repeats a layer whose flush is slow, because the mirror cannot tell whether `image_pull_with_sync_fs` is set.
 """
 
 from __future__ import annotations
@@ -48,9 +49,9 @@ QUIET_INTERVAL: Final = 1.0
 """Seconds to wait after seeing a pull. Between two layers, a pull has no snapshot that would show it."""
 
 MAX_GIVING_WAY: Final = 30.0
-"""Seconds for which one image waits for other images' pulls, and again for unwritten data. It then goes on.
+"""Seconds for which the unpacking of one image waits, in total, for the pulls of other images.
 
-The kernel writes data of this age to disk anyway.
+The same limit applies to its wait for other programs' unwritten data, which the kernel writes at this age.
 """
 
 TAKEOVER_INTERVAL: Final = 20.0
@@ -183,7 +184,7 @@ class Unpacker:
         return {f"containerd.io/gc.ref.snapshot.{snapshotter.name}": layers[-1].chain_id}
 
     async def wait_for_current_layer(self, leases: Collection[str]) -> bool:
-        """Wait for the layer that each of these jobs is unpacking, and delay its next one.
+        """Wait for the layer that each of these jobs is unpacking, and delay the job's next layer.
 
         Return False if a layer needs longer than one request can wait, so that the pull should ask again.
         """
@@ -207,7 +208,7 @@ class _Unpacking:
     snapshotter: Snapshotter
 
     disk: Path | None
-    """A directory on the snapshots' file system. Without their mount, the content store is the best guess."""
+    """A directory on the snapshots' file system. If they are not mounted, this is the content store."""
 
     lease: str
     fetch: Callable[[Descriptor], Awaitable[None]]
@@ -252,7 +253,7 @@ class _Unpacking:
         return await self.link.run(self.service.usage, layer.chain_id) is None
 
     async def _must_give_way(self, layer: Layer, *, to_others: bool) -> bool:
-        """A pull that unpacks the same layer always goes first, because it does the same work."""
+        """Return whether to wait for a pull. A pull that unpacks the same layer always goes first."""
         oldest = self.wall_clock() - MAX_EXTRACTION_AGE
         to_others = to_others and self.waited < MAX_GIVING_WAY
         return any(
@@ -326,7 +327,7 @@ class _Unpacking:
             await trio.sleep(POLL_INTERVAL)
 
     async def _flush_file_system(self, layer: Layer, flush: SnapshotFlush) -> bool:
-        """Give way to other programs' data first. Return False if a pull has made the snapshot meanwhile."""
+        """Flush once other programs' data is written. Return False if a pull has made the snapshot first."""
         tolerated = await flush.tolerated_bytes()
         while self.waited_to_flush < MAX_GIVING_WAY:
             if await self.link.run(writeback.unwritten_bytes) <= tolerated:

@@ -1,7 +1,7 @@
 """Tells whether a pull of a stored image would have nothing to download or unpack.
 
-An image's record does not show that. The image may be in another snapshotter than CRI's, as for Kata, or have
-only another platform, or have been fetched without unpacking.
+An image's record is no proof. The image may be unpacked in a snapshotter that CRI does not use, as for Kata.
+It may also be stored only for another platform, or have been fetched without unpacking.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from spegel_gossip.stores.containerd.store import ContainerdStore
 async def unpacked_parts(
     store: ContainerdStore, unpacker: Unpacker, root: Digest, platform: Platform
 ) -> set[Digest]:
-    """Return the digests that a pull of an image needs, or none unless CRI has all of them in place."""
+    """Return the digests that a pull of an image needs, or an empty set if the pull has any work to do."""
     parts: set[Digest] = set()
     visits = await walk_local(store, root, partial(_entries_for, platform))
     for visit in visits:
@@ -37,7 +37,7 @@ async def unpacked_parts(
 
 
 def _entries_for(platform: Platform, index: Manifest) -> list[IndexEntry]:
-    """Some versions of containerd pull the first of these, and others pull all."""
+    """Return an index's entries for a platform. containerd pulls the first or all, by version."""
     native = normalize(platform)
     return [one for one in image_entries(index) if one.platform is None or normalize(one.platform) == native]
 

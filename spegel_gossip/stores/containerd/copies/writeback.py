@@ -1,7 +1,8 @@
 """The system calls that bring the mirror's data from the page cache to disk. They block, and raise `OSError`.
 
-Linux reports a failed write to each descriptor that was open at the time. It tells a later descriptor only if
-nobody has been told yet. So a caller that ignores an error, or abandons a call, must give up the files.
+Linux reports a failed write to each descriptor that was open at the time. A descriptor that is opened later
+receives the error only if no program has received it yet. A caller that ignores an error, or abandons a call,
+must therefore discard the files.
 """
 
 from __future__ import annotations
@@ -22,10 +23,10 @@ import trio
 from spegel_gossip.stores.containerd.disk.gauge import file_system_type
 
 CHUNK_BYTES: Final = 4 << 20
-"""How much of a large file is queued at a time, because other programs' flushes wait behind it."""
+"""How much of a large file is queued at a time, because other programs' flushes wait behind the queue."""
 
 MAX_OPEN_FILES: Final = 64
-"""At the limit, the next files wait until these are written."""
+"""At the limit, the next files wait until the open files are written."""
 
 # The flags of `sync_file_range`.
 _WRITE: Final = 2
@@ -52,7 +53,7 @@ class TreePass:
 
 
 def start_writeback(descriptor: int) -> None:
-    """Ask the kernel to begin writing a file. Only a call that waits for the write takes its error."""
+    """Ask the kernel to begin writing a file. This call does not consume the error of a failed write."""
     _libc.sync_file_range(descriptor, ctypes.c_int64(0), ctypes.c_int64(0), _WRITE)
 
 
