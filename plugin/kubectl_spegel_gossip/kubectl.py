@@ -8,6 +8,7 @@ import re
 import shutil
 import subprocess
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final
@@ -93,7 +94,7 @@ class Kubectl:
     def items(self, kind: str, *flags: str, namespace: str | None = None) -> list[Json]:
         """List objects in one namespace, or in all."""
         where = "--all-namespaces" if namespace is None else f"--namespace={namespace}"
-        return list(json.loads(self._get(kind, "--output=json", where, *flags))["items"])
+        return list(self._parse(self._get(kind, "--output=json", where, *flags), is_list=True)["items"])
 
     def items_if_allowed(self, kind: str, *flags: str, namespace: str | None = None) -> list[Json] | None:
         try:
@@ -116,15 +117,25 @@ class Kubectl:
             if listed is None:
                 raise
             return next(iter(listed), None)
-        return dict(json.loads(found)) if found.strip() else None
+        return self._parse(found) if found.strip() else None
 
     def secret(self, name: str, *, namespace: str) -> Json | None:
         flags = "--output=json", f"--namespace={namespace}", "--ignore-not-found"
         found = self._get("secret", *flags, "--", name)
-        return dict(json.loads(found)) if found.strip() else None
+        return self._parse(found) if found.strip() else None
 
     def raw(self, path: str) -> Json:
-        return dict(json.loads(self._get(f"--raw={path}")))
+        return self._parse(self._get(f"--raw={path}"))
+
+    def _parse(self, output: str, *, is_list: bool = False) -> Json:
+        with suppress(ValueError, RecursionError):
+            document = json.loads(output)
+            if isinstance(document, dict) and (not is_list or isinstance(document.get("items"), list)):
+                return document
+        raise click.ClickException(
+            f"`kubectl get` did not print the expected JSON in context {self.context}: check for a wrapper "
+            "around kubectl, or a proxy in front of the API server"
+        )
 
     def _get(self, *arguments: str) -> str:
         # With this flag, kubectl would ignore the service account of the pod that it runs in.

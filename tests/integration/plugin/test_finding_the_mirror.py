@@ -149,3 +149,13 @@ def test_completion_offers_commands_flags_nodes_and_pods(cluster, typed, offered
 
     assert [line.partition("\t")[0] for line in result.stdout.splitlines()] == offered
     assert result.stderr == ""
+
+
+@pytest.mark.parametrize("output", ["Welcome", "[]", "{}", "[" * 100_000], ids=lambda text: text[:7])
+def test_unexpected_output_from_kubectl_is_explained(plugin, monkeypatch, output):
+    monkeypatch.setattr("kubectl_spegel_gossip.kubectl.Kubectl._get", lambda *_: output)
+
+    result = plugin.run("status")
+
+    assert result.code == 1
+    assert "expected JSON" in result.stderr
