@@ -13,7 +13,7 @@ import click
 from spegel_gossip.cli.output import Duration, print_line
 from spegel_gossip.config.values import SeedAddress, named
 from spegel_gossip.errors import ConfigError, SpegelGossipError
-from spegel_gossip.kube.cleanup_quota import RefusedPods, wait_for_turn
+from spegel_gossip.kube.cleanup_quota import RefusedPods, complete_with_retries, wait_for_turn
 from spegel_gossip.kube.cleanup_wait import (
     NotCleanedError,
     is_listening,
@@ -138,7 +138,7 @@ def cleanup_wait(
             _report_remedy(exc.nodes, remedy, report)
     _record(job, results, warnings)
     if names and stand_in_at:
-        _connect(names).complete_job()
+        complete_with_retries(_connect(names).complete_job, print_line)
 
 
 def _connect(names: Sequence[str]) -> CleanupHooks:

@@ -18,10 +18,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.kube.output import PrintLine
 from spegel_gossip.util.backoff import backoff
 
 FIRST_STAND_IN_INTERVAL = 4.0
 LONGEST_STAND_IN_INTERVAL = 20.0
+COMPLETION_ATTEMPTS = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,3 +54,14 @@ def wait_for_turn(
             with suppress(SpegelGossipError):
                 if needs_stand_in():
                     return
+
+
+def complete_with_retries(complete_job: Callable[[], None], report: PrintLine) -> None:
+    for _ in range(COMPLETION_ATTEMPTS):
+        try:
+            complete_job()
+        except SpegelGossipError as exc:
+            report(f"warning: cannot complete the Job, so Helm keeps waiting: {exc}", err=True)
+            time.sleep(FIRST_STAND_IN_INTERVAL)  # noqa: TID251 - no event loop
+        else:
+            return

@@ -96,7 +96,7 @@ def _is_ready(status: Address) -> bool:
         )
         # Readiness comes second, because a mirror that has just found its peers is unready for a moment.
         return not is_alone and bool(json.loads(_get(status, "/readyz"))["ready"])
-    except (OSError, http.client.HTTPException, ValueError, KeyError, TypeError):
+    except (OSError, http.client.HTTPException, ValueError, RecursionError, KeyError, TypeError):
         return False
 
 

@@ -63,3 +63,15 @@ def test_nodes_that_dns_does_not_list_are_not_simply_called_unclean(capsys):
         cleanup_wait.wait_for_nodes(list, bool, 60, print_line, list_pods=lambda: pods)
 
     assert "clusterDomain" in capsys.readouterr().err
+
+
+def test_the_job_is_completed_once_although_a_request_fails():
+    failures = [True, False, False]
+
+    def complete_job():
+        if failures.pop(0):
+            raise SpegelGossipError("no response")
+
+    cleanup_quota.complete_with_retries(complete_job, print_line)
+
+    assert failures == [False]
