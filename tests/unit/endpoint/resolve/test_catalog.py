@@ -9,9 +9,9 @@ import trio
 from fakes.lone_resolver import ROOT
 from fakes.memory_peers import MemoryRouter
 from lab import images
-from spegel_gossip.endpoint.resolve.candidates import RETAGGED_RANK, Candidate
+from spegel_gossip.endpoint.resolve.candidates import PULLED_RANK, RETAGGED_RANK, Candidate
 from spegel_gossip.endpoint.resolve.decision import Origin
-from spegel_gossip.interfaces.content import BlobAdded, ImageChanged, ImageRemoved
+from spegel_gossip.interfaces.content import BlobAdded, BlobRemoved, ImageChanged, ImageRemoved, TagRemoved
 from spegel_gossip.interfaces.facts import FactKind
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
@@ -217,6 +217,33 @@ async def test_only_a_stored_tag_that_the_filters_allow_is_published_until_its_r
     await node.resolver.on_content(ImageRemoved(APP))
 
     assert FactKind.HELD not in {key.kind for key in node.facts}
+
+
+async def test_a_deleted_import_leaves_no_fact_and_holds_no_topic(start):
+    node = start(is_reached=False)
+    await node.import_image(APP)
+    await node.import_image(PINNED)
+
+    for event in (ImageRemoved(APP), ImageRemoved(PINNED), TagRemoved(APP.tag_name), BlobRemoved(ROOT)):
+        await node.resolver.on_content(event)
+
+    assert (node.facts, +node.facts.holds) == ({}, {})
+
+
+async def test_an_import_with_missing_layers_does_not_replace_a_working_registry(node):
+    await node.resolver.on_content(IMAGE)
+
+    assert [fact.version for key, fact in node.facts.items() if key.kind is FactKind.HELD] == [PULLED_RANK]
+
+
+async def test_an_imported_artifact_is_offered_to_every_machine(node):
+    chart = images.helm_chart(1)
+    for blob in chart.blobs:
+        node.store.add_blob(blob.head)
+
+    await node.resolver.on_content(replace(IMAGE, digest=node.store.add_blob(chart.root.head)))
+
+    assert (await best(node)).origin is Origin.IMPORTED
 
 
 async def test_only_images_from_before_the_start_are_published_in_the_background(node):

@@ -117,6 +117,13 @@ async def test_probes_replace_the_tests_that_containerd_cannot_make(node, prove)
     assert len(node.sent) == RUN_LENGTH + TESTS_FOR_PROOF
 
 
+async def test_blocked_probes_do_not_replace_a_test(node, prove):
+    node.containerd.opinions = [None] * TESTS_FOR_PROOF
+    node.probes.registry(APP.registry).evidence.blocked(0, 0)
+
+    assert not await prove(await node.observe(REFUSED))
+
+
 async def test_a_registry_that_may_only_be_slow_gets_its_probes_slowly(node, prove):
     node.result = SILENT
     probe = node.probes.start(APP, ProbeKind.RESOLVE)

@@ -310,6 +310,24 @@ async def test_only_the_policy_cluster_serves_a_manifest_under_any_name(start):
         await strict.fetch_manifest(WEB)
 
 
+@pytest.mark.parametrize(
+    ("is_known_elsewhere", "announced_after", "is_allowed"),
+    [(False, 1.0, True), (True, 0.1, True), (True, 1.0, False)],
+)
+async def test_a_manifest_of_another_repository_gets_less_time_for_a_late_announcement(
+    node, nursery, is_known_elsewhere, announced_after, is_allowed
+):
+    async def announce():
+        await trio.sleep(announced_after - 0.05)
+        node.hold(APP)
+
+    if is_known_elsewhere:
+        node.hold(WEB)
+    nursery.start_soon(announce)
+
+    assert await node.resolver.scope.allows_with_retries(APP, ROOT) == is_allowed
+
+
 @pytest.mark.parametrize("is_head", [True, False])
 async def test_a_blob_request_cannot_resolve_a_name_in_the_registrys_place(node, is_head):
     await node.attempts(0 if is_head else 1, IMAGE)
