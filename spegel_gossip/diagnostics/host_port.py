@@ -23,7 +23,7 @@ def host_port_remedy(config: NodeConfig) -> str:
         return (
             f"set the chart's hostNetwork to true, because the hostPort {mirror} cannot reach an IPv6 "
             f"address; or, if pods also have IPv4, add --registry-listen=[::]:{config.registry_listen.port} "
-            "to spegelGossip.extraArgs"
+            "(in the chart, to spegelGossip.extraArgs)"
         )
     return (
         f"set the chart's hostNetwork to true, or have the network plugin serve the hostPort {mirror}, "

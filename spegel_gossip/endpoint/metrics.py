@@ -42,7 +42,7 @@ DELIVERIES = Counter(
 
 RENEWALS = Counter(
     "spegel_gossip_registry_renewals",
-    "Manifests left to the registry so that it keeps their images, by whether they were stored or failed.",
+    "Manifest downloads that went to the registry so that it does not delete their images, by outcome.",
     ["outcome"],
 )
 
