@@ -8,6 +8,7 @@ textfiles    decodes text and TOML that a user has written
 paths        tells a missing path from one that cannot be checked
 node_files   finds the node's files from inside a pod
 inotify      watches directories
+permissions  explains a denied access
 selinux      recognises SELinux as the cause of a permission error
 
 Tasks and time:
@@ -30,4 +31,9 @@ findings     the results of health checks
 health       the node's readiness
 systemd      tells systemd that the node is ready
 log_queue    a standard error stream that never blocks
+
+Kubernetes:
+
+chart_values    names the chart's values in a remedy
+cluster_domain  reads the cluster's DNS domain from a pod's resolv.conf
 """

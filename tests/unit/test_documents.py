@@ -1,5 +1,6 @@
 """Checks the generated reference, the links between documents, and those from the code to documents."""
 
+import ast
 import re
 import shlex
 import subprocess
@@ -80,11 +81,11 @@ def test_the_index_lists_every_page():
     assert pages - listed - {"README.md"} == set()
 
 
-def test_the_plugin_accepts_each_command_in_a_code_block():
+def test_the_plugin_accepts_each_command_in_the_documents():
     text = "".join(page.read_text() for page in PAGES)
-    lines = re.findall(r"^ *(?:\$ )?kubectl spegel-gossip (.*)", text, re.MULTILINE)
+    lines = re.findall(r"(?:^ *(?:\$ )?|&& |`)kubectl spegel-gossip ([a-z][^`&|\n]*)", text, re.MULTILINE)
     for line in lines:
-        command, arguments = plugin, shlex.split(line.partition("|")[0], comments=True)
+        command, arguments = plugin, shlex.split(line, comments=True)
         while isinstance(command, click.Group):
             command = command.commands[arguments.pop(0)]
         command.make_parser(click.Context(command)).parse_args(arguments)
@@ -99,6 +100,21 @@ def test_architecture_names_every_package_and_only_existing_files():
     files = re.findall(r"`(?!tests/)((?:[a-z_]+/)+[a-z_]+\.py)`", page + internals)
     assert [name for name in files if not (ROOT / "spegel_gossip" / name).exists()] == []
     assert len(files) > 5
+
+
+def test_each_package_lists_its_modules():
+    source = ROOT / "spegel_gossip"
+    generated = source / "stores" / "containerd" / "api"
+    packages = {file.parent for file in source.glob("*/**/__init__.py")} - {generated}
+    unlisted = []
+    for package in sorted(packages):
+        docstring = ast.get_docstring(ast.parse((package / "__init__.py").read_text()))
+        for entry in package.glob("[a-z]*"):
+            is_module = entry.suffix == ".py" or entry in packages
+            mention = rf"^ *{entry.stem}\b|`{entry.stem}(\.py|/)?`"
+            if is_module and not re.search(mention, docstring, re.MULTILINE):
+                unlisted.append(str(entry.relative_to(source)))
+    assert unlisted == []
 
 
 def test_each_name_in_the_map_of_the_code_is_in_its_file():
