@@ -254,3 +254,32 @@ def test_no_folder_hides_one_in_a_directory_that_the_mirror_was_not_given(
 
     assert [folder.name for folder in own.iterdir()] == written
     assert all(f"--hosts-dir {own}:{later}" in one.note for one in entries if one.folder not in written)
+
+
+@pytest.mark.parametrize(
+    ("given", "searched", "theirs", "written"),
+    [
+        ("a", "ab", [], []),
+        ("a", "ab", ["a/r.lan"], ["a/r.lan"]),
+        ("b", "ab", [], ["b/_default"]),
+        ("ab", "ab", [], ["a/_default"]),
+        ("ab", "b", ["a/r.lan"], ["b/_default"]),
+        ("ab", "ab", ["a/_default", "b/r.lan"], ["a/_default"]),
+        ("ab", "ab", ["a/r.lan", "b/r.lan"], ["a/r.lan", "b/_default"]),
+    ],
+)
+def test_a_pod_writes_only_where_containerd_reads_and_hides_no_unmounted_directory(
+    tmp_path, monkeypatch, given, searched, theirs, written
+):
+    monkeypatch.setattr("spegel_gossip.pullpath.hosts.files.locate", lambda _: None)
+    for name in [*given, *theirs]:
+        (tmp_path / name).mkdir()
+    config = HostsConfig(
+        hosts_dir=ConfigPath(tuple(tmp_path / name for name in given)),
+        mirror=Address("127.0.0.1", 29500),
+        search_path=tuple(tmp_path / name for name in searched),
+    )
+
+    write_hosts(config)
+
+    assert {file.parent for file in tmp_path.rglob("hosts.toml")} == {tmp_path / name for name in written}

@@ -250,6 +250,9 @@ async def test_a_file_that_a_pause_cannot_restore_is_left_alone_and_reported(tmp
 
 
 async def test_a_failed_write_does_not_trigger_its_own_retry(tmp_path, nursery, monkeypatch):
+    file = tmp_path / "_default" / "hosts.toml"
+    file.parent.mkdir()
+    file.write_text("# mine\n")
     attempts = []
 
     def fail(descriptor):
