@@ -54,8 +54,8 @@ from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.copies.records import SPARE_LABEL, decode_spare
 from spegel_gossip.stores.inventory import ImageRecord, IngestRecord
 from spegel_gossip.util.paths import is_dir
+from spegel_gossip.util.permissions import access_remedy
 from spegel_gossip.util.resources import run_in_thread
-from spegel_gossip.util.selinux import permission_remedy
 
 log = structlog.get_logger(__name__)
 
@@ -183,7 +183,7 @@ class ContainerdService:
         try:
             info = self._cri_runtime.Status(request, timeout=self._config.call_timeout).info
             config = json.loads(info.get("config", "{}"))
-        except (grpc.RpcError, ValueError) as exc:
+        except (grpc.RpcError, ValueError, RecursionError) as exc:
             if _code(exc) is grpc.StatusCode.UNIMPLEMENTED:
                 return None
             raise _translate_error(exc) from exc
@@ -628,7 +628,7 @@ def diagnose_socket(address: Path) -> Explanation | None:
             f"{address} does not exist", remedy="start containerd, or correct --containerd-address"
         )
     except PermissionError:
-        remedy = permission_remedy("run as root, or give this user access to the socket")
+        remedy = access_remedy(address, unless_root="run as root, or give this user access to the socket")
         return Explanation(f"permission denied on {address}", remedy=remedy)
     except ConnectionRefusedError:
         return Explanation(

@@ -117,7 +117,7 @@ class LayoutDirectory:
         """Raise `ContentStoreUnavailableError` unless this is a layout of a supported version."""
         try:
             version = json.loads((self.path / _MARKER_FILE).read_bytes())["imageLayoutVersion"]
-        except (OSError, ValueError, KeyError, TypeError) as exc:
+        except (OSError, ValueError, KeyError, TypeError, RecursionError) as exc:
             raise ContentStoreUnavailableError(
                 f"{self.path} is not an image layout", remedy=f"{_MARKER_FILE} cannot be read ({exc})"
             ) from exc

@@ -256,7 +256,7 @@ FAULTS = [
     Fault(
         "containerd's socket may not be opened",
         "permission denied",
-        "run as root",
+        "chmod u+rwX",
         socket_closed,
         undo,
     ),

@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 
 from spegel_gossip.interfaces.content import ContentStoreError
+from spegel_gossip.interfaces.messages import decode_saved
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.stores.containerd.service import MAX_MESSAGE_BYTES
@@ -87,7 +88,4 @@ class PullJournal:
 
 
 def _parse(content: bytes) -> PrivatePull:
-    try:
-        return msgspec.json.decode(content, type=PrivatePull)
-    except msgspec.DecodeError as exc:
-        raise ValueError(str(exc)) from exc
+    return decode_saved(content, PrivatePull, what=FILE_NAME)
