@@ -157,7 +157,7 @@ class Exchanges:
     def handle_timer(self, now: float) -> None:
         """Abandon the membership table exchanges that timed out, and start those that are due."""
         for exchange, started_at in list(self._in_progress.items()):
-            if now - started_at >= STREAM_TIMEOUT:
+            if started_at + STREAM_TIMEOUT <= now:  # rounds as in `next_timer_at`
                 self.failed(exchange, now)
         if self._push_pull_at is not None and self._push_pull_at <= now:
             interval = self._config.push_pull_interval * push_pull_scale(self._view.table.n)
