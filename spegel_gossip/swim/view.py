@@ -140,7 +140,7 @@ class View:
             accepted = claim.age < self._config.tombstone_silent_age
         else:
             accepted = supersedes(claim, entry.member)
-            if not accepted and _same_suspicion(claim, entry.member):
+            if _same_suspicion(claim, entry.member):
                 # Gossip another member's confirmation only if it shortened the timeout (Lifeguard, IV-B).
                 accepted = spread = self.suspicions.confirm(claim.name, claim.accuser)
                 self._counters.confirmations += accepted

@@ -144,6 +144,7 @@ def claim_with(index: int, value: object) -> bytes:
         msgpack.packb([4, 1, "a", [b"\x00" * 10 + b"\xff\xff\x7f\x00\x00\x01\x00\x01"]]),
         msgpack.packb([5, "a", 1]),
         claim_with(1, ""),
+        claim_with(1, 7),
         claim_with(1, "x" * 254),
         claim_with(1, "bell\x07"),
         claim_with(2, INCARNATION_LIMIT),
@@ -170,7 +171,11 @@ def test_malformed_datagrams_are_refused(data: bytes) -> None:
         msgpack.packb(1),
         msgpack.packb([]),
         msgpack.packb([7, b"x"]),
+        msgpack.packb([7, "a", 16, [], []]),
+        msgpack.packb([1]) + msgpack.packb(b"8 bytes."),
+        msgpack.packb([2, "a", 16, []]) + msgpack.packb([]),
         msgpack.packb([1, b""]),
+        msgpack.packb([1, b"123456789"]),
         msgpack.packb([1, b"1234567"]),
         msgpack.packb([1, b"8 bytes." * 3]),
         msgpack.packb([1, b"8 bytes." * 2048]),
@@ -205,3 +210,16 @@ def test_an_age_beyond_the_limit_is_sent_as_the_limit() -> None:
     (claim,) = codec.decode_datagram_untrusted(data)
     assert isinstance(claim, Claim)
     assert claim.age == claim_codec.MAX_AGE - 1
+
+
+def test_too_many_table_entries_are_refused_before_the_first_is_merged() -> None:
+    head, limit = msgpack.packb([2, "a", 16, [], []])[:-1], exchange_codec.MAX_PUSH_PULL_CLAIMS
+
+    assert exchange_codec.read_push_pull_untrusted(head + claim_codec.array_header(limit)).name == "a"
+    with pytest.raises(DecodeError, match="limit"):
+        exchange_codec.read_push_pull_untrusted(head + claim_codec.array_header(limit + 1))
+
+
+@pytest.mark.parametrize("count", [15, 16, 65_535, 65_536])
+def test_array_headers_are_those_of_msgpack(count: int) -> None:
+    assert claim_codec.array_header(count) == msgpack.Packer().pack_array_header(count)

@@ -121,6 +121,7 @@ def test_an_invalid_local_record_is_rejected() -> None:
     [
         {"probe_interval": 0.0}, {"probe_timeout": 1.0}, {"gossip_fanout": 0}, {"suspicion_beta": 0.5},
         {"max_datagram_bytes": 100}, {"tombstone_drop_age": 1.0}, {"max_local_health": 0},
+        {"gossip_interval": 0.0},
     ],
 )  # fmt: skip
 def test_an_invalid_setting_is_named_in_the_error(wrong: dict[str, float]) -> None:
@@ -150,3 +151,16 @@ def test_the_local_state_age_counts_from_the_start() -> None:
     detail = solo.engine.detail("n0", 1002.5)
     assert detail is not None
     assert detail.state_age == 2.5
+
+
+def test_a_member_has_left_only_after_leaving_and_does_so_once() -> None:
+    solo = SoloEngine(*OTHERS)
+    assert not solo.engine.has_left
+    solo.engine.leave(solo.now)
+    solo.drain_gossip()
+
+    solo.engine.leave(solo.now)
+    solo.engine.handle_timer(solo.now)
+
+    assert solo.engine.has_left
+    assert solo.engine.datagrams_to_send() == []

@@ -181,21 +181,6 @@ def test_our_own_address_and_those_of_live_members_are_not_tried() -> None:
     assert solo.streams == []
 
 
-def test_a_seed_at_an_unadvertised_address_is_recognised_by_name() -> None:
-    # A Service address can lead to any member.
-    service = Address("10.96.0.1", 29501)
-    solo, seed = SoloEngine(), SoloEngine("n2", record=make_record("n1"))
-    solo.start()
-    solo.engine.join([service], solo.now)
-    solo.drain()
-    exchange = solo.streams.pop()
-    assert isinstance(exchange, PushPull)
-    pull(solo, seed, exchange)
-    solo.engine.join([service], solo.now)
-    solo.drain()
-    assert [stream for stream in solo.streams if isinstance(stream, PushPull) and not stream.peer] == []
-
-
 def test_reaching_ourselves_as_a_seed_does_not_count_as_joining() -> None:
     service = Address("10.96.0.1", 29501)
     solo = SoloEngine()
@@ -309,3 +294,88 @@ def test_a_push_pull_that_brought_new_members_is_followed_by_another_soon(
     solo.clear_output()
     solo.run_until(solo.now + 4.0)
     assert any(isinstance(stream, PushPull) for stream in solo.streams) == is_followed
+
+
+SEEDS = [address_of(f"n{number}") for number in range(11, 18)]
+
+
+def join(solo: SoloEngine, seeds: list[Address], *, is_urgent: bool = False) -> list[Address]:
+    """Return the seeds that this call makes the engine contact."""
+    solo.engine.join(seeds, solo.now, is_urgent=is_urgent)
+    return [one.addresses[0] for one in solo.engine.streams_to_open()]
+
+
+def test_only_an_urgent_join_skips_the_backoff() -> None:
+    solo = SoloEngine()
+    (seed,) = join(solo, SEEDS[:1])
+    solo.engine.push_pull_failed(PushPull("", (seed,)), solo.now)
+
+    assert join(solo, [seed]) == []
+    assert join(solo, [seed], is_urgent=True) == [seed]
+
+
+def test_an_urgent_join_passes_silent_seeds_up_to_a_limit() -> None:
+    solo = SoloEngine(config=SwimConfig(max_seeds=6))
+
+    assert join(solo, SEEDS[:6]) == SEEDS[:3]
+    assert join(solo, SEEDS[:6], is_urgent=True) == SEEDS[3:6]
+    assert join(solo, SEEDS[6:], is_urgent=True) == []
+
+
+@pytest.mark.parametrize("now", [0.0, 4.1], ids=["exact", "rounded"])
+def test_the_next_timer_replaces_seeds_that_never_respond(now: float) -> None:
+    solo = SoloEngine()
+    solo.now = now
+    join(solo, SEEDS[:4])
+
+    solo.engine.handle_timer(solo.engine.next_timer_at())
+
+    assert PushPull("", (SEEDS[3],)) in solo.engine.streams_to_open()
+
+
+def test_waiting_seeds_are_tried_soon_unless_they_have_become_members() -> None:
+    solo = SoloEngine(config=SwimConfig(max_push_pulls=1))
+    assert join(solo, SEEDS[:3]) == SEEDS[:1]
+    assert join(solo, SEEDS[1:3]) == []
+    solo.receive("n12", make_claim("n12"))
+
+    solo.engine.push_pull_failed(PushPull("", (SEEDS[0],)), solo.now)
+    solo.run_until(solo.now + 1)
+
+    assert solo.streams == [PushPull("", (SEEDS[2],))]
+
+
+@pytest.mark.parametrize("name", ["n0", "n1"], ids=["ourselves", "a peer"])
+def test_a_seed_behind_another_address_is_skipped_while_its_member_lives(name: str) -> None:
+    solo = SoloEngine()
+    (seed,) = join(solo, SEEDS[:1])  # A Service's address can lead to any member.
+    pull(solo, SoloEngine(record=make_record(name)), PushPull("", (seed,)))
+    assert solo.engine.is_own(seed) == (name == "n0")
+    assert join(solo, [seed]) == join(solo, [seed]) == []
+
+    solo.receive("n1", make_claim("n1", MemberState.LEFT))
+
+    assert join(solo, [seed]) == ([] if name == "n0" else [seed])
+    assert solo.engine.has_company == (name == "n1")
+
+
+def test_the_second_request_updates_what_the_peer_knows_in_an_older_version() -> None:
+    solo, peer = SoloEngine("n1", "n2"), SoloEngine("n0", "n2", record=make_record("n1"))
+    solo.receive("n2", make_claim("n2", MemberState.LEFT))
+
+    pull(solo, peer, PushPull("n1", (address_of("n1"),)))
+
+    assert peer.state_of("n2") is MemberState.LEFT
+    assert peer.engine.has_company
+
+
+def test_pings_of_dead_members_start_one_push_pull_a_second_until_we_leave() -> None:
+    solo = SoloEngine()
+    solo.start()
+    for name, now in ("n1", 0), ("n2", 0.5), ("n3", 1), ("n4", 5):
+        solo.now = now
+        if name == "n4":
+            solo.engine.leave(now)
+        solo.receive(name, make_claim(name, MemberState.DEAD), Ping(1, BOOT, b"note"))
+
+    assert ([one.peer for one in solo.streams], solo.events) == (["n1", "n3"], [])

@@ -72,3 +72,11 @@ def test_member_churn_does_not_grow_the_list() -> None:
         order.gone.add(f"x{number}")
     assert len(order) <= 2 * 64
     assert {order.next_member() for _ in range(4)} == {"a", "b"}
+
+
+def test_a_member_that_is_inserted_twice_has_one_turn() -> None:
+    order = MemberOrder(lambda _name: True, rng=random.Random(1))
+    for name in "aab":
+        order.insert(name)
+
+    assert sorted(order.next_member() for _ in range(6)) == list("aaabbb")

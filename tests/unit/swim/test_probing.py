@@ -127,25 +127,6 @@ def test_an_answer_over_tcp_counts() -> None:
     assert solo.events == []
 
 
-def test_tcp_alone_three_times_in_a_row_means_that_udp_is_blocked() -> None:
-    solo = started("n1")
-    for _ in range(3):
-        assert solo.events == []
-        solo.streams.clear()
-        solo.run_until_sent(Ping)
-        solo.run_until(solo.now + 0.6)
-        (stream,) = solo.streams
-        assert isinstance(stream, TcpPing)
-        solo.engine.tcp_ping_answered(stream, solo.now)
-        solo.drain()
-    assert [type(event) for event in solo.events] == [UdpBlocked]
-    _, ping = solo.run_until_sent(Ping)
-    solo.receive("n1", Ack(ping.seq, BOOT))
-    detail = solo.engine.detail("n1", solo.now)
-    assert detail is not None
-    assert not detail.is_udp_blocked
-
-
 # memberlist's TestMemberList_ProbeNode_Awareness_Degraded, _Improved and _MissedNack.
 @pytest.mark.parametrize(("nacks", "score"), [(3, 0), (2, 1), (0, 3)])
 def test_missing_nacks_worsen_local_health(nacks: int, score: int) -> None:
@@ -443,3 +424,90 @@ def test_a_relay_that_does_not_know_the_target_uses_a_family_that_it_has() -> No
     solo = started()
     solo.receive("n1", PingReq(7, "stranger", (SIX, OTHER_FOUR)))
     assert [sent.to for sent in solo.sent if sent.target == "stranger"] == [OTHER_FOUR]
+
+
+def test_responses_to_another_probe_do_not_count() -> None:
+    solo = started()
+    solo.engine.tcp_ping_answered(TcpPing("stranger", (), 1), solo.now)
+    _, request = solo.run_until_sent(PingReq)
+
+    solo.engine.tcp_ping_answered(TcpPing(request.target, (), request.seq - 1), solo.now)
+    solo.receive("n1", Nack(request.seq - 1))
+    solo.run_until_sent(Ping)
+
+    assert solo.state_of(request.target) is MemberState.SUSPECT
+    assert solo.engine.counters.missed_nacks == 3
+
+
+def test_a_probe_that_is_answered_three_times_counts_once() -> None:
+    solo = started()
+    _, request = solo.run_until_sent(PingReq)
+
+    solo.receive(request.target, *[Ack(request.seq, BOOT, b"", 1_000)] * 2)
+    solo.engine.tcp_ping_answered(TcpPing(request.target, (), request.seq), solo.now)
+
+    assert (solo.engine.counters.probes_acked, solo.engine.counters.probes_acked_by_tcp) == (1, 0)
+
+
+def test_blocked_udp_is_reported_once_and_ends_with_an_ack() -> None:
+    solo, states = started("n1"), []
+    for _ in range(4):
+        _, ping = solo.run_until_sent(Ping)
+        solo.run_until(solo.now + 0.6)
+        solo.engine.tcp_ping_answered(solo.streams[-1], solo.now)
+        states.append(solo.engine.is_udp_blocked("n1"))
+    solo.receive("n1", Ack(ping.seq, BOOT))
+
+    assert states == [False, False, True, True]
+    assert [type(event) for event in solo.events] == [UdpBlocked]
+    assert not any(map(solo.engine.is_udp_blocked, ["n1", "stranger"]))
+
+
+@pytest.mark.parametrize("is_forgotten", [False, True])
+def test_a_member_that_leaves_during_its_probe_is_not_pursued(is_forgotten: bool) -> None:
+    solo = started("n1", "n2", config=SwimConfig(max_members=3))
+    sent, _ = solo.run_until_sent(Ping)
+    solo.receive(sent.target, make_claim(sent.target, MemberState.LEFT))
+    if is_forgotten:
+        solo.receive("n7", make_claim("n7"))
+
+    solo.run_until_sent(Ping)
+
+    assert (solo.engine.counters.tcp_pings, solo.engine.counters.suspicions) == (0, 0)
+
+
+@pytest.mark.parametrize("seconds", [1, 10])
+def test_a_pause_costs_a_suspicion_if_late_wakes_are_trusted(seconds: float) -> None:
+    solo = started(config=SwimConfig(distrusts_late_wakes=False))
+    sent, _ = solo.run_until_sent(Ping)
+
+    solo.engine.handle_timer(solo.now + seconds)
+
+    assert solo.state_of(sent.target) is MemberState.SUSPECT
+
+
+def test_a_relay_and_the_gossip_keep_their_own_times_and_only_the_target_can_ack() -> None:
+    solo = SoloEngine(*(f"n{number}" for number in range(1, 12)))
+    began_at = solo.now
+    solo.receive("n1", PingReq(7, "n2", (address_of("n2"),)))
+    solo.receive("n3", Ack(solo.messages_to("n2", Ping)[0].seq, BOOT))
+    solo.run_until(began_at + 0.1)
+    solo.receive("n3", make_claim("n20"))
+
+    solo.run_until(began_at + 0.55)
+
+    times = [(round(one.at - began_at, 3), type(one.message)) for one in solo.sent]
+    assert times == [(0, Ping), *[(0.3, Claim)] * 3, (0.4, Nack), (0.4, Claim), *[(0.5, Claim)] * 3]
+
+
+@pytest.mark.parametrize("subject", ["n0", "n1"], ids=["we leave", "the recipient is suspect"])
+def test_an_urgent_claim_is_in_a_datagram_once(subject: str) -> None:
+    solo = SoloEngine(*OTHERS)
+    if subject == "n0":
+        solo.engine.leave(solo.now)
+    else:
+        solo.receive("n2", make_claim("n1", MemberState.SUSPECT))
+
+    solo.receive("n1", Ping(1, BOOT))
+
+    assert [claim.name for claim in solo.messages_to("n1", Claim)] == [subject]

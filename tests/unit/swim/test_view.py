@@ -39,6 +39,7 @@ HOUR = 3600.0
         ([make_claim("x"), make_claim("x", SUSPECT)], [MemberJoined, MemberSuspected]),
         ([make_claim("x"), make_claim("x", DEAD)], [MemberJoined, MemberDied]),
         ([make_claim("x"), make_claim("x", LEFT)], [MemberJoined, MemberLeft]),
+        ([make_claim("x"), make_claim("x", DEAD), make_claim("x", LEFT)], [MemberJoined, MemberDied]),
         ([make_claim("x", DEAD), make_claim("x", incarnation=BOOT + 1)], [MemberJoined]),
         (
             [make_claim("x"), make_claim("x", SUSPECT), make_claim("x", incarnation=BOOT + 1)],
@@ -416,3 +417,51 @@ def test_all_tombstones_are_dropped_after_a_day() -> None:
     solo.engine.handle_timer(solo.now)
     solo.drain()
     assert {member.name for member in solo.engine.members()} <= {"n0", "n1"}
+
+
+@pytest.mark.parametrize(
+    ("claim", "accusers", "timer"),
+    [
+        (make_claim("n2", SUSPECT, accuser="n3"), ("n1", "n3"), "is shortened"),
+        (make_claim("n2", SUSPECT, accuser="n3", incarnation=BOOT + 1), ("n3",), "restarts"),
+        (make_claim("n2", SUSPECT, accuser="n3", incarnation=BOOT - 1), ("n1",), "runs on"),
+        (make_claim("n2", SUSPECT, accuser="n3", record=make_record("n2", boot=1)), ("n1",), "runs on"),
+        (make_claim("n2"), ("n1",), "runs on"),
+    ],
+)
+def test_a_suspicion_belongs_to_one_incarnation_of_one_process(claim, accusers, timer) -> None:
+    solo = SoloEngine(*OTHERS)
+    solo.receive("n1", make_claim("n2", SUSPECT, accuser="n1"))
+    solo.run_until(solo.now + 2)
+
+    solo.push_pull("n3", [claim])
+
+    detail = solo.engine.detail("n2", solo.now)
+    assert detail.accusers == accusers
+    assert detail.suspicion_left == pytest.approx({"restarts": 24, "runs on": 22, "is shortened": 12}[timer])
+
+
+def test_claims_that_bring_no_news_cause_no_traffic() -> None:
+    solo = SoloEngine(*OTHERS)
+
+    solo.receive("n1", make_claim("n0"), make_claim("n2"), make_claim("n3", incarnation=BOOT - 1))
+    solo.receive("n0", make_claim("n0"), make_claim("x", record=make_record("x", boot=1, address=ELSEWHERE)))
+    solo.drain_gossip()
+
+    assert (solo.sent, solo.events, solo.engine.own.incarnation) == ([], [], BOOT)
+
+
+def test_a_suspicion_of_our_former_address_is_refuted_and_is_no_conflict() -> None:
+    solo = SoloEngine("n1")
+
+    solo.receive("n1", make_claim("n0", SUSPECT, record=make_record("n0", address=ELSEWHERE)))
+
+    assert (solo.engine.own.incarnation, solo.engine.conflicts) == (BOOT + 1, ())
+
+
+def test_a_full_table_still_follows_its_members() -> None:
+    solo = SoloEngine("n1", "n2", config=SwimConfig(max_members=3))
+
+    solo.receive("n1", make_claim("n2", DEAD, accuser="n1"))
+
+    assert (solo.state_of("n2"), solo.engine.detail("n2", solo.now).accusers) == (DEAD, ("n1",))
