@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import socket
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -10,6 +11,7 @@ import trio
 from integration.net.wire.endpoints import Endpoint, Endpoints, make_keyring
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.http.limits import Limits
+from spegel_gossip.net.wire.client import OutgoingRequest, Signer
 from spegel_gossip.net.wire.keyring import Keyring
 from spegel_gossip.net.wire.response import (
     MAX_PEER_BODY_BYTES,
@@ -18,6 +20,7 @@ from spegel_gossip.net.wire.response import (
     PeerUnreachableError,
 )
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
+from spegel_gossip.net.wire.signing import BodySealer
 from spegel_gossip.swim.address import Address
 
 TWO = Limits(max_connections=2)
@@ -166,8 +169,7 @@ async def test_a_tampered_request_is_refused(endpoints: Endpoints, part: bytes) 
     assert answer.startswith(b"HTTP/1.1 200" if part == b"host" else b"HTTP/1.1 401")
 
 
-async def test_a_tampered_body_is_refused(endpoints: Endpoints) -> None:
-    keyring = make_keyring()
+async def test_a_tampered_body_is_refused(endpoints: Endpoints, keyring: Keyring | None) -> None:
     a, b = await endpoints.make("a", keyring), await endpoints.make("b", keyring)
     b.server.route("/echo", echo)
     twin = await endpoints.make("b", keyring)
@@ -331,3 +333,35 @@ async def test_a_peer_that_closes_without_responding_is_unreachable(
     async with canned(b"") as peer:
         with pytest.raises(PeerUnreachableError):
             await a.client.call(peer, "GET", "/")
+
+
+@pytest.mark.parametrize(
+    ("mode", "wanted_by", "is_readable"),
+    [
+        ("key", "client", False),
+        ("key", "handler", False),
+        ("key", "nobody", True),
+        ("migrating", "client", False),
+        ("migrating", "handler", True),
+        ("no key", "handler", True),
+    ],
+)
+async def test_a_response_is_encrypted_if_that_is_wanted_and_the_client_has_a_key(
+    endpoints: Endpoints, mode: str, wanted_by: str, is_readable: bool
+) -> None:
+    keyring = None if mode == "no key" else make_keyring()
+    a, b = await endpoints.make("a", keyring), await endpoints.make("b", keyring)
+    b.credentials.accepts_plaintext = mode == "migrating"
+    b.server.route(
+        "/", lambda _, exchange: exchange.respond(200, body=b"secret", sealed=wanted_by == "handler")
+    )
+    request = OutgoingRequest(
+        b.peer, "GET", "/", {"connection": "close"}, b"", is_sealed=wanted_by == "client"
+    )
+
+    answer = await converse_raw(
+        b, Signer(a.credentials, BodySealer(a.credentials), time.time).sign(request)[1]
+    )
+
+    assert answer.startswith(b"HTTP/1.1 200")
+    assert (b"secret" in answer) == is_readable

@@ -261,3 +261,15 @@ async def test_a_silent_peer_is_unreachable_after_the_timeout(
 
     with pytest.raises(PeerUnreachableError, match=r"0\.05 s"):
         await a.client.call(b.peer, "GET", "/silent", timeout=0.05)
+
+
+async def test_a_route_refuses_other_methods_bad_bodies_and_a_second_handler(endpoints: Endpoints) -> None:
+    async def decode(_request: PeerRequest, _exchange: PeerExchange) -> None:
+        raise DecodeError("malformed")
+
+    a, b = await endpoints.make("a", None), await endpoints.make("b", None)
+    b.server.route("/", decode, method="POST")
+
+    assert [(await a.client.call(b.peer, method, "/")).status for method in ("GET", "POST")] == [405, 400]
+    with pytest.raises(RuntimeError):
+        b.server.route("/", decode)

@@ -51,3 +51,22 @@ def test_a_nodes_client_and_server_never_use_the_same_nonce(monkeypatch) -> None
     client, server = BodySealer(credentials), BodySealer(credentials)
 
     assert client.seal(b"body", context="same") != server.seal(b"body", context="same")
+
+
+def test_a_truncated_body_is_refused() -> None:
+    sealed, opener = sealer("a", OLD).seal(b"body", context="c"), sealer("b", OLD)
+
+    for end in range(len(sealed)):
+        with pytest.raises(DecodeError):
+            opener.open_untrusted(sealed[:end], sender="a", context="c")
+
+
+@pytest.mark.parametrize(
+    ("keys", "version", "cause"),
+    [((), 1, "no cluster key"), ((NEW,), 1, "same cluster key"), ((OLD,), 2, "unknown version")],
+)
+def test_the_error_says_why_a_body_does_not_open(keys: tuple[bytes, ...], version: int, cause: str) -> None:
+    sealed = bytes([version]) + sealer("a", OLD).seal(b"body", context="c")[1:]
+
+    with pytest.raises(DecodeError, match=cause):
+        sealer("b", *keys).open_untrusted(sealed, sender="a", context="c")

@@ -161,3 +161,46 @@ def test_replays_are_dropped_during_migration() -> None:
     between = both("between")
     between.open_untrusted(data)
     assert reason(between, data) == "replay"
+
+
+@pytest.mark.parametrize("keys", [(), (OLD,)])
+def test_a_datagram_that_ends_before_its_body_is_dropped(keys: tuple[bytes, ...]) -> None:
+    data, receiver = envelope("a", *keys).seal(DatagramKind.GOSSIP, b"", target="b"), envelope("b", *keys)
+
+    assert {reason(receiver, data[:end]) for end in range(len(data))} <= {"garbage", "key"}
+
+
+@pytest.mark.parametrize(
+    ("name", "version", "padding", "expected"),
+    [
+        ("a", 2, 0, "version"),
+        ("a", 0, MAX_DATAGRAM, "garbage"),
+        ("", 0, 0, "garbage"),
+        ("n" * 254, 0, 0, "garbage"),
+    ],
+    ids=["a later version", "too large", "no name", "a long name"],
+)
+def test_the_form_is_checked_even_without_a_key(name: str, version: int, padding: int, expected: str) -> None:
+    data = envelope(name).seal(DatagramKind.GOSSIP, b"", target="b")
+
+    assert reason(envelope("b"), bytes([version]) + data[1:] + bytes(padding)) == expected
+
+
+@pytest.mark.parametrize(("name", "listed"), [("a", ["a"]), ("\x1b[2J", [])])
+def test_a_sender_with_another_key_is_listed_if_its_name_is_printable(name: str, listed: list[str]) -> None:
+    credentials = Credentials("b", 7, "test", Keyring((OLD,)))
+
+    reason(Envelope(credentials), envelope(name, NEW).seal(DatagramKind.GOSSIP, b"", target="b"))
+
+    assert [one.name for one in credentials.rejected_peers.recent(60)] == listed
+
+
+def test_the_highest_counters_of_a_peer_are_handled_like_any_others(monkeypatch) -> None:
+    receiver, highest, datagrams = envelope("b", OLD), 2**64 - 1, []
+    for start in 0, highest - 1:
+        monkeypatch.setattr("secrets.randbits", lambda _bits, start=start: start)
+        sender = Envelope(Credentials("a", highest, "test", Keyring((OLD,))))
+        datagrams.append(sender.seal(DatagramKind.GOSSIP, b"", target="b"))
+
+    assert [receiver.open_untrusted(data).boot for data in datagrams] == [highest] * 2
+    assert [reason(receiver, data) for data in datagrams] == ["replay"] * 2

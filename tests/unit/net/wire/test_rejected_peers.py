@@ -31,10 +31,11 @@ def test_a_flood_of_names_is_neither_logged_nor_remembered(
     rejected_peers: RejectedPeers, now: list[float]
 ) -> None:
     with capture_logs() as lines:
-        for number in range(10_000):
-            rejected_peers.record(f"n{number}", Mismatch.KEY)
         rejected_peers.record("", Mismatch.KEY)
         rejected_peers.record("\x1b[2J", Mismatch.KEY)
+        assert lines == []
+        for number in range(10 * MAX_REJECTED_PEERS):
+            rejected_peers.record(f"n{number}", Mismatch.KEY)
     assert len(lines) == len(rejected_peers.recent(60.0)) == MAX_REJECTED_PEERS
 
     now[0] += REJECTION_MAX_AGE + 1

@@ -131,6 +131,8 @@ def test_only_gossip_may_omit_the_recipient(keyring: Keyring | None) -> None:
 
     assert server.check("GET", gossip, signed(to="", target=gossip, keyring=keyring)) == "a"
     assert refusal(signed(to="", keyring=keyring), of=server) == (403, "recipient")
+    for_another = signed(to="c", target=gossip, keyring=keyring)
+    assert refusal(for_another, of=server, target=gossip) == (403, "recipient")
 
 
 def test_another_cluster_without_a_key_is_refused() -> None:
@@ -238,3 +240,31 @@ def test_a_request_is_refused_when_the_nonce_cache_is_full(monkeypatch: pytest.M
         server.check("GET", TARGET, signed())
 
     assert refusal(signed(), of=server) == (503, "nonces_full")
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "reason"),
+    [
+        (signing.NONCE, "", "form"),
+        (signing.NONCE, "0" * 33, "form"),
+        (signing.TIME, "", "form"),
+        (signing.TIME, "-1", "form"),
+        (signing.TIME, "\N{SUPERSCRIPT TWO}", "form"),
+        pytest.param(signing.TIME, "9" * 400, "form", id="beyond a float"),
+        (signing.TIME, "9" * signing.MAX_TIME_DIGITS, "skew"),
+        (signing.SENDER, "", "sender"),
+        pytest.param(signing.SENDER, "n" * 254, "sender", id="a long name"),
+    ],
+)
+def test_a_valid_signature_does_not_excuse_an_invalid_header(name: str, value: str, reason: str) -> None:
+    headers = signed() | {name: value}
+    headers[signing.SIGNATURE] = signing.sign_request(OLD.primary, "test", "GET", TARGET, headers)
+
+    assert refusal(headers, of=verifier())[1] == reason
+
+
+def test_during_migration_a_signature_is_optional_but_is_checked() -> None:
+    server = RequestVerifier(Credentials("b", 1, "test", OLD, accepts_plaintext=True), lambda: NOW)
+
+    assert server.check("GET", TARGET, signed(keyring=None)) == "a"
+    assert refusal(signed(keyring=NEW), of=server) == (401, "signature")
