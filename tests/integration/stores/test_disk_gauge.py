@@ -1,6 +1,7 @@
 """tests/e2e/storage/test_small_disks.py has the real btrfs."""
 
 import os
+from pathlib import Path
 
 import pytest
 import trio
@@ -62,3 +63,13 @@ async def test_on_ext4_space_that_another_program_has_taken_at_once_is_not_free(
     await trio.sleep(1)
 
     assert ext4.measured() == 165
+
+
+async def test_a_deletion_without_an_earlier_measurement_is_not_counted(btrfs):
+    btrfs.gauge.count_freed(20, before=None)
+
+    assert btrfs.measured() == 170
+
+
+def test_the_type_of_a_file_system_is_found_by_its_device():
+    assert gauge.file_system_type(Path("/proc").stat().st_dev) == "proc"

@@ -17,6 +17,7 @@ from spegel_gossip.stores.containerd.disk.rule import (
     Rank,
     StoredCopy,
     choose_deletions,
+    copy_bytes,
     headroom,
     refusing_limit,
 )
@@ -236,3 +237,31 @@ def test_a_pull_needs_the_layers_from_the_first_requested_one_of_the_newest_imag
 def test_an_ambiguous_or_impossible_floor_is_refused(text):
     with pytest.raises(ConfigError, match="25%"):
         parse_free_space(text)
+
+
+def test_snapshots_on_the_content_disk_compete_with_the_layers():
+    state = node(free=140, snapshots=DiskSpace(total=1000, free=140), copies=[warm("a"), warm("b")])
+
+    assert deleted(state) == state.copies[:1]
+    assert not choose_deletions(state).exceeded
+    assert deleted(replace(state, content=None)) == []
+
+
+def test_a_blob_that_is_kept_anyway_takes_nothing_from_the_budget_of_the_copies():
+    spare = copy("spare", Rank.USED_SPARE, blobs={one.digest: one.size for one in LAYERS[:3]})
+
+    assert copy_bytes(node(free=900, layers=LAYERS[:1], copies=[spare])) == 20
+
+
+def test_unused_apps_lose_their_layers_by_age_whatever_their_size():
+    state = running(("a", 2), ("b", 2), ("c", 5), lacking=4)
+
+    assert lost_apps(replace(state, used_layers=())) == {"a", "b"}
+
+
+def test_of_three_nodes_under_pressure_one_keeps_each_layer():
+    def lost(own):
+        holders = {one.digest: set("abc") - {own} for one in LAYERS}
+        return set(deleted(node(free=160, layers=LAYERS, node=own, holders=holders), pull=500))
+
+    assert not lost("a") & lost("b") & lost("c")

@@ -30,3 +30,7 @@ def test_a_name_counts_as_pulled_only_with_its_own_registry_and_repository(sourc
     found = local_names([ImageRecord(name, ROOT, 0) for name in names], labels)
 
     assert found == {f"{one}:v1" for one in tagged}
+
+
+def test_a_pull_with_ctr_counts_although_it_adds_no_name_with_a_digest():
+    assert not local_names([ImageRecord("a.example/x:v1", ROOT, 0)], {f"{SOURCE_LABEL}a.example": "x"})

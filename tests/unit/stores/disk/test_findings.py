@@ -64,7 +64,7 @@ async def test_a_lost_layer_is_reported_while_it_matters(node, clock, end):
 
 async def test_an_image_beyond_the_budget_is_blamed_on_the_budget(node):
     await node.start(layer_budget=15)
-    node.runtime.running.append(earlier := Image("bc"))
+    node.runtime.running.append(earlier := Image("ac"))
     await node.add_unseen(earlier)
 
     await node.run(AB)

@@ -22,6 +22,7 @@ def layers(letters):
 
 async def test_a_shared_layer_counts_for_its_most_important_image(node):
     await node.run(running := Image("ab"))
+    del node.containerd.images[str(running.id)]
     await node.pull(unused := Image("bcd"))
     await node.add_spare(spare := Image("ade"))
     await node.begin_pull(other_platform := Image("f"))

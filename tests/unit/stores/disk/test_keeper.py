@@ -256,3 +256,39 @@ async def test_labels_that_change_without_an_event_are_noticed(node, clock):
     await node.review()
 
     assert not node.labels.kept
+
+
+async def test_copies_are_watched_where_no_layer_is_kept(node):
+    await node.start(may_discard=False)
+    node.add_copy("s")
+    await node.review()
+
+    await node.fill_to(150)
+
+    assert node.copy_keys == ""
+
+
+async def test_the_first_layer_is_watched_although_it_arrives_long_after_its_label(node):
+    await node.begin_pull(A)
+    await node.space.protect(layer("a"))
+    await node.review()
+    node.end_pull(A)
+
+    await node.fill_to(150)
+
+    assert node.layers == ""
+
+
+@pytest.mark.parametrize("is_use_known", [True, False])
+async def test_slow_peers_and_a_slow_containerd_are_awaited_together(node, is_use_known):
+    await node.pull(A)
+    await node.start()
+    node.add_copy("s")
+    if is_use_known:
+        await node.keeper.use.renew()
+    node.lookup_delay = node.store.delays[ContainerdService.images_in_use] = 0.3
+
+    with trio.fail_after(0.4):
+        await node.keeper.make_room(pull=node.free - 150)
+
+    assert (node.layers, node.lookups) == ("", 1)

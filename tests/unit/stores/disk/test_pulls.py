@@ -172,9 +172,10 @@ async def test_a_prefetch_is_refused_only_if_no_safe_removal_makes_room(node, ot
     await prefetch(node, AB)
 
 
-@pytest.mark.parametrize("knows_root", [True, False])
-@pytest.mark.parametrize("pulled", [A, B], ids=["its own pull", "a pod's pull"])
-async def test_a_prefetch_is_judged_by_its_own_image(node, pulled, knows_root):
+@pytest.mark.parametrize(
+    ("pulled", "knows_root"), [(A, True), (A, False), (Image("b", "a:v2"), True), (B, False)]
+)
+async def test_a_prefetch_is_not_refused_for_the_pull_of_a_pod(node, pulled, knows_root):
     await node.start(may_discard=False)
     node.free = FLOOR
 
