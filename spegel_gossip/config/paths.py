@@ -11,7 +11,7 @@ from spegel_gossip.config.values import Store
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.net.wire.keyring import load_keyring
 from spegel_gossip.util.paths import exists, is_dir
-from spegel_gossip.util.selinux import permission_remedy
+from spegel_gossip.util.permissions import access_remedy
 
 STATE_DIR_MODE = 0o700
 
@@ -71,7 +71,9 @@ def _check_dir(flag: str, path: Path, wanted: int) -> None:
         raise ConfigError(f"{flag}: {path} {problem}", remedy="create or mount it, or use another directory")
     if not os.access(path, wanted):
         what = "written to" if wanted & os.W_OK else "entered"
-        remedy = permission_remedy("change its permissions or its mount, or use another directory")
+        remedy = access_remedy(
+            path, unless_root="change its permissions or its mount, or use another directory"
+        )
         raise ConfigError(f"{flag}: {path} cannot be {what} by this user", remedy=remedy)
 
 
@@ -80,5 +82,5 @@ def _exists(flag: str, path: Path) -> bool:
         return exists(path)
     except OSError as exc:
         # A parent directory is not searchable, typically because it belongs to root.
-        remedy = permission_remedy("run as a user with permission, or use another directory")
+        remedy = access_remedy(path, unless_root="run as a user with permission, or use another directory")
         raise ConfigError(f"{flag}: cannot access {path} ({exc.strerror})", remedy=remedy) from exc

@@ -1,0 +1,270 @@
+"""The settings of a node's identity, its listeners and its cluster."""
+
+from __future__ import annotations
+
+import ipaddress
+import itertools
+import socket
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from spegel_gossip.config import setting, values
+from spegel_gossip.config.setting import Setting
+from spegel_gossip.config.values import Discovery, SeedAddress
+from spegel_gossip.errors import ConfigError
+from spegel_gossip.swim.address import Address
+
+_WILDCARD_HOSTS: Final = frozenset({"::", "0.0.0.0"})  # noqa: S104 - compared, not bound
+
+STARTUP_TAINT_TIMEOUT: Final = 120.0
+
+
+@dataclass(frozen=True, kw_only=True)
+class ClusterSettings:
+    node_name: str = field(
+        default_factory=socket.gethostname,
+        metadata={
+            setting.KEY: Setting(
+                "node-name",
+                values.parse_node_name,
+                "NAME",
+                "This node's name, which must be unique in the cluster. Use the Kubernetes node name.",
+                default_text="the host name",
+            )
+        },
+    )
+    advertise_address: str | None = setting.define(
+        "advertise-address",
+        values.parse_advertise_address,
+        "IP",
+        "The IP address that other nodes use to reach this one.",
+        default=None,
+        default_text="detected from the routes to the seeds",
+    )
+    registry_listen: Address = setting.define(
+        "registry-listen",
+        values.parse_listen_address,
+        "ADDRESS:PORT",
+        "Address on which the mirror serves containerd's pulls. Keep it on loopback.",
+        default=Address("127.0.0.1", 29500),
+    )
+    host_address: str | None = setting.define(
+        "host-address",
+        values.parse_host_address,
+        "IP",
+        "For a mirror in the pod network, the address of its node. The mirror then serves pulls only to "
+        "that node. The chart sets this.",
+        default=None,
+    )
+    registry_clients: tuple[ipaddress.IPv4Network | ipaddress.IPv6Network, ...] = setting.define(
+        "registry-client",
+        values.each(values.parse_network),
+        "CIDR",
+        "A network that a mirror in the pod network serves besides its own node. Clients in that "
+        "network can read every shared image without a login.",
+        default=(),
+        is_many=True,
+    )
+    peer_listen: Address = setting.define(
+        "peer-listen",
+        values.parse_listen_address,
+        "ADDRESS:PORT",
+        "Address to listen on for UDP and TCP traffic from other nodes. [::] also accepts IPv4.",
+        default=Address("::", 29501),
+    )
+    status_listen: Address = setting.define(
+        "status-listen",
+        values.parse_listen_address,
+        "ADDRESS:PORT",
+        "Address of the read-only status page, metrics and health checks.",
+        default=Address("127.0.0.1", 29502),
+    )
+    status_loopback: bool = setting.switch(
+        "status-loopback",
+        "Also serve the status port on 127.0.0.1, where `kubectl port-forward` connects.",
+        has_negative=True,
+    )
+    admin_socket: Path | None = setting.define(
+        "admin-socket",
+        values.parse_socket_path,
+        "PATH",
+        "The Unix socket through which commands such as `status` reach the running node.",
+        default=None,
+        default_text="admin.sock in the state directory",
+    )
+    state_dir: Path = setting.define(
+        "state-dir",
+        values.parse_path,
+        "DIR",
+        "Directory for state that survives restarts, such as known cluster members and resolved tags. "
+        "Created if its parent exists.",
+        default=Path("/var/lib/spegel-gossip"),
+    )
+    cluster_name: str = setting.define(
+        "cluster-name",
+        values.parse_label,
+        "NAME",
+        "The cluster's name. Nodes with a different cluster name cannot join.",
+        default="spegel-gossip",
+    )
+    cluster_key_file: Path | None = setting.define(
+        "cluster-key-file",
+        values.parse_path,
+        "FILE",
+        "File with the cluster keys from `spegel-gossip keyring new`, one per line. The first key "
+        "encrypts, and all keys decrypt.",
+        default=None,
+        default_text="not set; required unless `--plaintext` is set",
+    )
+    plaintext: bool = setting.switch(
+        "plaintext",
+        "Accept unauthenticated traffic from anyone who can reach the peer port. With "
+        "`--cluster-key-file`, authenticated traffic is accepted too, so that a running cluster can "
+        "migrate to a key.",
+    )
+    seeds: tuple[SeedAddress, ...] = setting.define(
+        "seed",
+        values.each(SeedAddress.parse),
+        "HOST[:PORT]",
+        "Address of an existing node through which to join the cluster. The default port is the port of "
+        "`--peer-listen`.",
+        default=(),
+        is_many=True,
+        default_text="no seed addresses",
+    )
+    seed_hints: tuple[str, ...] = setting.define(
+        "seed-hint",
+        values.each(values.parse_seed_hint),
+        "IP",
+        "IP address of a node that may no longer exist. It is tried as a seed while this node has no peers, "
+        "and its absence is never reported.",
+        default=(),
+        is_many=True,
+        default_text="no hints",
+    )
+    seed_dns: str | None = setting.define(
+        "seed-dns",
+        values.parse_seed_dns,
+        "NAME",
+        "A DNS name that resolves to existing nodes, used to join the cluster. Write "
+        "`_peers-udp._udp.NAME` to look up SRV records.",
+        default=None,
+    )
+    discovery: Discovery | None = setting.define(
+        "discovery",
+        values.one_of(Discovery),
+        "static|dns|kubernetes",
+        "How to find the cluster's nodes: `static` uses only `--seed`, `dns` also uses `--seed-dns`, and "
+        "`kubernetes` also uses `--kubernetes-service`.",
+        default=None,
+        default_text="`kubernetes` if `--kubernetes-service` is set, `dns` if `--seed-dns` is set, otherwise "
+        "`static`",
+    )
+    kubernetes_service: str | None = setting.define(
+        "kubernetes-service",
+        values.parse_kubernetes_service,
+        "[NAMESPACE/]NAME",
+        "The Kubernetes Service that selects the mirror's pods, used to join the cluster. The Service's "
+        "EndpointSlices are read from the API server with the pod's ServiceAccount.",
+        default=None,
+    )
+    zone: str = setting.define(
+        "zone",
+        values.parse_zone,
+        "ZONE",
+        "This node's topology zone. Downloads prefer peers in the same zone.",
+        default="",
+    )
+    zone_from_node: bool = setting.switch(
+        "zone-from-node",
+        "If `--zone` is not set, read the Kubernetes node's zone from the API server at startup.",
+    )
+    startup_taint: str | None = setting.define(
+        "startup-taint",
+        values.parse_taint_key,
+        "KEY",
+        "Remove this taint from Kubernetes nodes that are older than `--startup-taint-timeout`. Three of the "
+        "mirrors with this setting watch the Nodes, using the pod's ServiceAccount.",
+        default=None,
+    )
+    startup_taint_timeout: float = setting.define(
+        "startup-taint-timeout",
+        values.parse_interval,
+        "DURATION",
+        "How long after its creation a Kubernetes node may have the startup taint.",
+        default=STARTUP_TAINT_TIMEOUT,
+        default_text=f"`{STARTUP_TAINT_TIMEOUT:g}s`",
+    )
+
+    @property
+    def admin_socket_path(self) -> Path:
+        return admin_socket_path(self.admin_socket, self.state_dir)
+
+    @property
+    def seed_source(self) -> Discovery:
+        """The peer discovery method. Without `--discovery`, it is inferred from the other settings."""
+        if self.discovery is not None:
+            return self.discovery
+        if self.kubernetes_service is not None:
+            return Discovery.KUBERNETES
+        return Discovery.STATIC if self.seed_dns is None else Discovery.DNS
+
+    @property
+    def discovers_all_nodes(self) -> bool:
+        """Whether DNS or Kubernetes discovery is configured, either of which lists every node."""
+        return bool(self.seed_dns or self.kubernetes_service)
+
+    def _check_cluster(self) -> None:
+        if self.cluster_key_file is None and not self.plaintext:
+            raise ConfigError(
+                "--cluster-key-file is missing",
+                remedy="generate a key with `spegel-gossip keyring new` and use the same file on every "
+                "node, or set --plaintext to trust anyone who can reach the peer port",
+            )
+        _check_discovery(self.seed_source, self.seed_dns, self.kubernetes_service)
+        _check_ports(
+            {
+                "--registry-listen": self.registry_listen,
+                "--peer-listen": self.peer_listen,
+                "--status-listen": self.status_listen,
+            }
+        )
+        # Validate the defaults too, since they derive from the host name and the state directory.
+        values.named("--node-name", values.parse_node_name, self.node_name)
+        values.named("--admin-socket", values.parse_socket_path, str(self.admin_socket_path))
+
+
+def admin_socket_path(admin_socket: Path | None, state_dir: Path) -> Path:
+    return admin_socket or state_dir / "admin.sock"
+
+
+def _check_discovery(source: Discovery, seed_dns: str | None, service: str | None) -> None:
+    """Raise `ConfigError` if the discovery method lacks a setting that it needs, or would ignore one."""
+    if source is Discovery.DNS and seed_dns is None:
+        raise ConfigError(
+            "--discovery dns needs --seed-dns", remedy="pass a DNS name that resolves to the nodes"
+        )
+    if source is Discovery.KUBERNETES and service is None:
+        raise ConfigError(
+            "--discovery kubernetes needs --kubernetes-service",
+            remedy="pass the Service that selects the mirror's pods",
+        )
+    # Kubernetes discovery may be combined with DNS, for redundancy.
+    if source is Discovery.STATIC and seed_dns is not None:
+        raise ConfigError("--seed-dns contradicts --discovery static", remedy="leave one of them out")
+    if source is not Discovery.KUBERNETES and service is not None:
+        raise ConfigError(
+            f"--kubernetes-service contradicts --discovery {source}", remedy="leave one of them out"
+        )
+
+
+def _check_ports(listeners: Mapping[str, Address]) -> None:
+    """Raise `ConfigError` if two listen addresses would bind the same port."""
+    for (other_flag, other), (flag, address) in itertools.combinations(listeners.items(), 2):
+        is_wildcard = bool(_WILDCARD_HOSTS & {address.host, other.host})
+        if address.port == other.port and (is_wildcard or address.host == other.host):
+            raise ConfigError(
+                f"{flag} {address} conflicts with {other_flag} {other}", remedy="choose another port"
+            )
