@@ -5,15 +5,15 @@ content. While the registry is down, the cluster resolves the names of the image
 
 In the order in which a name passes through:
 
-resolver      takes a request through the next three, and records the result
+resolver      takes a request through the next three modules, and records the result
 choice        finds the image that the cluster could serve
 decision      decides whether the registry or the cluster resolves the name, without I/O
 upstreams     gathers the inputs that the decision asks for
 outages/      keeps the evidence about registries, and proves an outage
 
-What they rely on:
+The modules that support those steps:
 
-catalog       looks up images by name, and knows whether each was pulled or imported
+catalog       looks up images by name, and knows whether each image was pulled or imported
 candidates    ranks the images that a name could mean
 local_images  publishes this node's images to the catalog
 grants        remembers the logins with which the registry has served each image

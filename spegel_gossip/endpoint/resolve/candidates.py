@@ -72,7 +72,7 @@ class Candidate:
 
 
 def choose(candidates: Iterable[Candidate], policy: TagPolicy = CLUSTER, now: float = 0.0) -> list[Candidate]:
-    """Return the candidates that `policy` accepts at Unix time `now`, best first. Equals keep their order.
+    """Return the candidates that `policy` accepts at Unix time `now`, best first. Ties keep their order.
 
     Normally the most recently pulled image wins. However, a copy of an imported image can be mistaken for a
     pulled image. So if no node saw the registry resolve the name, the latest import wins in two cases:

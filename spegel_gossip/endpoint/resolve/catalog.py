@@ -68,7 +68,7 @@ class Catalog:
     def next_version(self, name: Reference, known: Iterable[Candidate]) -> int:
         """Return the time to record if the registry resolves `name` now.
 
-        It exceeds the times of the `known` images, so the order holds even if a clock is wrong.
+        The result exceeds the times of the `known` images, so the order holds even if a clock is wrong.
         """
         own = self.facts.own(FactKey(FactKind.CONFIRMED, str(name))) or Fact(0)
         return max(self.cluster_ms(), own.version + 1, *(image.version + 1 for image in known))
@@ -106,7 +106,7 @@ class Catalog:
             if fact is not None and (candidate := Candidate.of_fact(kind, fact)) is not None:
                 found.append(candidate)
         best = choose(found)[0]
-        # An import hides no other, because each serves only its own platforms.
+        # An import hides no other import, because each serves only its own platforms.
         return best.digest, best.confirmed_at_ms
 
     async def is_held(self, tag: TagName, digest: Digest) -> bool:
@@ -260,7 +260,7 @@ class Catalog:
         return PULLED_RANK if local is None else local.version
 
     async def _record_import(self, image: ImageChanged) -> None:
-        """Rank an import by its time, and above the images that had its tag before. Each is ranked once."""
+        """Rank an import once, by its time and above the images that had its tag before."""
         key = _local_key(image.name, image.digest)
         stored_at_ms = int(image.updated_at * 1000)
         ranked_key = FactKey(FactKind.IMPORTED, key.subject)

@@ -29,10 +29,10 @@ class Choice:
     """Why a tag policy leaves no candidate."""
 
     detail: str = ""
-    """What the tag policy says of the image's age."""
+    """The tag policy's message about the image's age."""
 
     def explain(self, decision: NameDecision) -> NameDecision:
-        """Put the tag policy's words into a decision that rests on it."""
+        """Add the tag policy's reason and message to a decision that depends on that policy."""
         is_relevant = self.refusal is not None or decision.action.is_served
         return replace(decision, reason=self.refusal, detail=self.detail) if is_relevant else decision
 
@@ -71,7 +71,7 @@ class Chooser:
         return Choice(known, next(iter(known), None) if is_in_scope else None)
 
     async def _by_tag_policy(self, name: Reference, known: Sequence[Candidate]) -> Choice:
-        """Choose the best image that a node holds, unless the tag policy refuses a better one."""
+        """Choose the best image that a node holds, unless the tag policy refuses a better image."""
         if (tag := name.tag_name) is None:
             return Choice(known, known[0])
         policy = self.config.tag_policies.policy_of(tag)

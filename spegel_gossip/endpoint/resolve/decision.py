@@ -1,17 +1,18 @@
 """Decides whether an image name is resolved to a digest by the upstream registry or by the cluster.
 
-`decide` takes a `Situation`, which holds everything that the decision depends on. Some of that costs a
-request, so `decide` asks for it only where it matters. `upstreams` gathers it. This module does no I/O.
+`decide` takes a `Situation`, which holds everything that the decision depends on. Some inputs cost a
+request, so `decide` returns a `Need` for such an input only when the input matters. `upstreams` then gathers
+the input. This module does no I/O.
 
-A retry gets an image that the cluster has pulled if all of this holds:
+The cluster resolves the name of an image that a node has pulled if all of these conditions hold:
 
-1. It is one: `ledger/attempts.py` has found a failed attempt, which `Situation.retry_age` lets count.
-2. Its own probe fails, at a step that probes have passed before (`_state_of_failure`).
-3. Under the policy `login`, its login has a grant. A node supplies the manifest (`decide`).
+1. The pull is the retry of a failed attempt (`ledger/attempts.py` and `Situation.retry_age`).
+2. The pull's own probe fails, at a step that probes have passed before (`_state_of_failure`).
+3. Under the policy `login`, the pull's login has a grant. A node supplies the manifest (`decide`).
 4. `outages/proof.py` proves that the failure is part of an outage.
 
-A rate limit replaces 2 and 4 for a public image (`_is_rate_limited`). A first attempt needs only 2 to 4, but
-only a retry is covered where the failure may spare pods, as it may behind the login.
+For a public image, a rate limit replaces conditions 2 and 4 (`_is_rate_limited`). Otherwise condition 1 is
+needed only if the probe's failure may not affect pods, as when only anonymous tokens fail.
 """
 
 from __future__ import annotations
@@ -79,7 +80,7 @@ class Action(StrEnum):
     """Decline. containerd then asks the registry, with the pod's credentials."""
 
     REPORT_OUTAGE = "report_outage"
-    """Decline with the probe's error, which containerd may show if the registry fails for it too."""
+    """Decline with the probe's error, which containerd may show if its own request fails too."""
 
     # The cluster responds. These values label the fallback metric.
     SERVE_IMPORT = "import"
@@ -93,7 +94,7 @@ class Action(StrEnum):
 
 
 class Need(Enum):
-    """An input without which there is no decision. Each fills the `Situation` field of a like name."""
+    """An input that `decide` still needs. Each member fills the `Situation` field with a similar name."""
 
     CHECK = auto()
     PROBE = auto()
@@ -126,13 +127,13 @@ class Situation:
     origin: Origin
 
     failed_ago: float | None = None
-    """Seconds since the pod's last attempt, if that has failed."""
+    """Seconds since the pod's last attempt, if that attempt failed."""
 
     failed_beside: Probed = Probed.UNKNOWN
-    """What the mirror's own request met just before that attempt."""
+    """The result of the mirror's check or probe just before the failed attempt."""
 
     is_only_attempt: bool = False
-    """Whether the client does not come back after a failure, as with podman."""
+    """Whether the client never retries a failed pull, as with podman."""
 
     may_hang: bool = False
     """Whether containerd would wait forever for a silent registry, so that no retry would follow."""
@@ -153,7 +154,7 @@ class Situation:
     are_probes_blocked: bool = False
 
     furthest: Contact = Contact.NONE
-    """How far the cluster's probes of the registry have ever got."""
+    """The furthest stage that any node's probe of the registry has ever reached."""
 
     # -- what is gathered on demand
     check: ProbeResult | None = None
@@ -163,16 +164,16 @@ class Situation:
     """Seconds since the registry was last seen to recover. Gathered with the probe."""
 
     is_login_tested: bool = False
-    """Whether `probe` has been repeated with the pull's login, if the mirror may use that."""
+    """Whether `probe` has been repeated with the pull's login, or that login may not be tested."""
 
     is_public: bool = False
-    """Gathered with a probe that meets a rate limit."""
+    """Whether the repository is known to be public. Gathered only if the probe is rate limited."""
 
     is_listed: bool = False
-    """Whether the registry may have a local name, which it had when last seen. Gathered with the probe."""
+    """Whether the registry may also have this imported or retagged name. Gathered with the probe."""
 
     has_grant: bool | None = None
-    """Whether the registry has served the image for this pull's login, or for none."""
+    """Whether the registry has served the image to this pull's login, or to an anonymous probe."""
 
     has_manifest: bool | None = None
     is_proved: bool | None = None
@@ -186,8 +187,8 @@ class Situation:
         """Seconds since the failure that makes this pull a retry, or None if it counts as a first attempt."""
         if self.is_only_attempt:
             return 0.0
-        # After an answered probe, a rate limit may have given the probe the pull's turn. If the next attempt
-        # were probed as a retry, each would fail in the same way.
+        # An answered probe may have used up the rate limit, and so have failed the attempt after it. If the
+        # next attempt were probed as a retry, every attempt would fail in the same way.
         if self.failed_ago is None or self.failed_beside is Probed.ANSWER:
             return None
         # A failure from before a recovery says nothing about the present. The ledger counts milliseconds.
@@ -199,7 +200,7 @@ class Situation:
 
     @property
     def result(self) -> ProbeResult:
-        """The response on which the state rests."""
+        """The result from which the registry's state is derived."""
         return self.probe or self.check or self.earlier or NO_RESULT
 
     @property
@@ -214,7 +215,7 @@ class Situation:
         return Probed.NO_CONNECTION if is_unconnected else Probed.UNKNOWN
 
     def describe(self) -> dict[str, str]:
-        """Return the inputs in words. Those that are absent or false are left out."""
+        """Describe the inputs for `explain`. Inputs that are absent or unremarkable are left out."""
         attempt = "first" if self.retry_age is None else f"retry of one {self.retry_age:.0f} s ago"
         inputs = {
             "policy": self.policy.value,
@@ -309,7 +310,7 @@ def decide(situation: Situation) -> NameDecision | Need:
 
 
 def _next_request(situation: Situation) -> Need | None:
-    """Return the request to the registry that the pull must wait for. A healthy one gets only checks."""
+    """Return the request that the pull must wait for. A healthy registry normally gets only checks."""
     if situation.policy is ResolvePolicy.CLUSTER or situation.is_declared_down:
         return None
     if situation.probe:
@@ -327,7 +328,7 @@ def _next_request(situation: Situation) -> Need | None:
     if check is None:
         if is_held or earlier is None:
             return Need.PROBE if is_held and situation.is_suspect else Need.CHECK
-        # For a name that the cluster lacks, a probe only improves the error, and a recent one will do.
+        # For a name that the cluster lacks, a probe only improves the error, and a recent probe will do.
         return None if earlier.status and situation.earlier_age < TEST_INTERVAL else Need.PROBE
     if check.is_pending:
         has_responded = situation.furthest >= Contact.RESPONDED
@@ -343,7 +344,7 @@ def _action(situation: Situation) -> Action:
 
 
 def registry_state(situation: Situation) -> RegistryState:
-    """Return what the responses mean. An outage counts until its proof has failed."""
+    """Derive the registry's state from its responses. An outage is assumed until its proof has failed."""
     if situation.is_declared_down:
         return RegistryState.DOWN
     outcome = situation.probe.outcome if situation.probe else None
@@ -357,7 +358,7 @@ def registry_state(situation: Situation) -> RegistryState:
 
 
 def _is_rate_limited(situation: Situation) -> bool:
-    """The limit may apply only to anonymous requests, so containerd must just have met it too."""
+    """The limit may apply only to anonymous requests, so containerd's recent attempt must have failed too."""
     has_failed = situation.retry_age is not None and situation.retry_age < MEMORY
     is_usable = situation.is_public and not situation.result.has_unknown_hosts
     return is_usable and has_failed and not situation.is_under_way

@@ -1,14 +1,17 @@
 """Remembers the logins with which the registry has served each image, for the policy `login`.
 
 containerd downloads a manifest only after it has resolved the name with the same login, so the download
-proves a *grant*. A grant is for one image, so a revoked login gets no image that it has not had before.
+proves a *grant*. A grant is for one image, so a revoked login gets only the images that it has pulled before.
 Grants are shared facts, which all holders of the image copy and save.
 
-A pull in which the mirror sees no login may still have had one, so it proves nothing. An image is *open* to
-every pod only if the registry itself has served its digest to a probe.
+A pull in which the mirror sees no login may still have used a login, so it earns no grant. An image is *open*
+to every pod only if the registry itself has served its digest to a probe.
 
-The kubelet's own records cannot replace grants. They do not tell a pull that the cluster covered from one
+The kubelet's own records cannot replace grants. They do not tell a pull that the cluster covered from a pull
 that needed no secret, and their hashes include an email address that containerd never sees.
+
+Each login is hashed once after each start of the mirror. A pull waits for the hash only if the cluster may
+have to resolve the pull's name.
 """
 
 from __future__ import annotations
@@ -34,22 +37,22 @@ from spegel_gossip.util.resources import run_in_thread
 log = structlog.get_logger(__name__)
 
 FRESH_GRANTS: Final = 4
-"""An image's newest grants, which use does not renew. All holders must hear of a change in their order."""
+"""How many of an image's newest grants a pull does not renew, since each renewal is sent to all holders."""
 
 MAX_DOWNLOADS: Final = 1_024
-"""Downloads that wait for the store, or for a hash. At the limit, the oldest earns no grant."""
+"""Downloads that wait to be stored, or for a hash. At the limit, the oldest download earns no grant."""
 
 MAX_LOGINS: Final = 1_024
-"""Logins whose slow hash is remembered. At the limit, the least recently used is hashed again."""
+"""Logins whose slow hash is cached. At the limit, the least recently used login is hashed again."""
 
 HASH_BURST: Final = 64
-"""New logins that may be hashed at once. Beyond that, a pull goes on as one with an unknown login."""
+"""New logins that may be hashed in a burst. Further logins are treated as having no grant."""
 
 HASH_INTERVAL: Final = 1.0
-"""Seconds after which one more is allowed, so that a flood of logins takes a few percent of a core."""
+"""Seconds after which another hash is allowed, so that a flood of logins takes a few percent of a core."""
 
 _BY_A_LOGIN: Final = 2
-"""The version of the fact that an image has some grant. With 1, that may be only its `_unseen_key`."""
+"""The version of the fact that an image has some grant. In version 1, that grant may be `_unseen_key`."""
 
 _scrypt: Final = partial(hashlib.scrypt, salt=b"spegel-gossip login", n=2**14, r=8, p=1, dklen=32)
 """Takes 16 MiB. Saved grants depend on these parameters."""
@@ -71,7 +74,7 @@ class _SlowHashes:
         return self._hashes[login]
 
     async def of(self, login: str) -> str | None:
-        """Return None if there are too many new logins, or too little memory."""
+        """Return a login's slow hash, or None if there are too many new logins or too little memory."""
         if self.known(login) is None:
             async with self._turn:
                 if self.known(login) is None and self._may_hash():
@@ -139,7 +142,7 @@ class Grants:
             self._downloads[image, login.grant_key] = self._cluster_ms()
 
     def used(self, image: Reference, login: LoginIdentity) -> None:
-        """Renew a login's grant, if it has one. The oldest grant goes when an image has too many."""
+        """Renew a login's existing grant, because an image with too many grants loses its oldest grant."""
         if hashed := self._hashes.known(login.grant_key):
             self._renew(image, hashed)
         elif login.can_have_grants and self._known(image)[FRESH_GRANTS:]:
@@ -174,7 +177,7 @@ class Grants:
         return [key for key, _ in self._facts.shared(topic_of(image)) if key not in others]
 
     async def allows(self, image: Reference, login: LoginIdentity | None) -> bool:
-        """`login` is None if the mirror could not learn it."""
+        """Return whether the image is open or granted to `login`, which is None if it is unknown."""
         if self._facts.known(open_key(image)) or (login and await self.has_grant(image, login)):
             return True
         return await self._exists(open_key(image))
@@ -190,7 +193,7 @@ class Grants:
         return False
 
     def knows_any(self, image: Reference) -> bool:
-        """Return whether some pod may have an image that this node holds."""
+        """Return whether this node knows that the image is open or has a grant. No peer is asked."""
         return bool(self._known(image) or self._facts.known(open_key(image)))
 
     async def has_any(self, image: Reference) -> bool:
@@ -214,7 +217,7 @@ def open_key(image: Reference) -> FactKey:
 
 
 def _unseen_key(image: Reference) -> FactKey:
-    """Return the grant that release 0.10.0 gives a pull without a secret. It counts for nothing."""
+    """Return the key of the grant that release 0.10.0 gives a pull without a secret, which is ignored."""
     return _key(image, NO_LOGIN.key)
 
 

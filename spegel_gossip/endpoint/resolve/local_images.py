@@ -38,7 +38,7 @@ from spegel_gossip.oci.reference import Reference, pinned, repository_of
 from spegel_gossip.oci.resolve_policy import ResolvePolicy
 
 BACKLOG_WORKERS: Final = 8
-"""Images that are published concurrently at startup. Each takes a call to containerd."""
+"""Images that are published concurrently at startup. Each image takes a call to containerd."""
 
 
 class LocalImages:
@@ -204,7 +204,7 @@ class LocalImages:
     def _topics(self, image: ImageChanged, manifests: Sequence[Digest] = ()) -> list[str]:
         """Return the topics of the facts that decide whether a pull may get this image.
 
-        Each of its `manifests` has its own grants, because a pod may name it by digest.
+        Each of the image's `manifests` has its own grants, because a pod may name a manifest by digest.
         """
         name = image.name
         topics = [str(name), str(pinned(name, image.digest)), repository_of(name), name.registry]

@@ -70,7 +70,7 @@ class RegistryReporter:
         return [run.name.registry for _, run in self._unrecovered() if self.outage_of(_whole(run.name))]
 
     def outage_of(self, name: Reference) -> str | None:
-        """Return the registry's error, if the cluster would serve a retry of `name` because of it."""
+        """Return the registry's error, if that error would make the cluster serve a retry of `name`."""
         retry = Situation(policy=ResolvePolicy.FALLBACK, origin=Origin.PULLED, is_only_attempt=True)
         situation = self._upstreams.assume(name, self._upstreams.recall(name, retry))
         return situation.detail if registry_state(situation) is RegistryState.DOWN else None
@@ -84,7 +84,7 @@ class RegistryReporter:
         return trio.current_time() - max(ends) if ends else None
 
     async def recheck(self) -> None:
-        """Repeat the probes on which warnings rest."""
+        """Repeat the probes that have caused warnings, so that `doctor` notices a recovery."""
 
         async def repeat(run: ProbeRun) -> None:
             kind = ProbeKind.PING if run.kind.is_check else run.kind
@@ -127,7 +127,7 @@ class RegistryReporter:
         yield from self._failing_pulls()
 
     def _failing_repositories(self, known: KnownRegistry) -> list[ProbeRun]:
-        """Return a failed probe of each repository that is down, unless its whole registry is."""
+        """Return a failed probe of each repository that is down, unless the whole registry is down."""
         # One prompt error may be chance. After a timeout, the retry that needs a proof may be far off.
         down = {
             run.place.repository: None
@@ -185,7 +185,7 @@ class RegistryReporter:
             )
 
     def _problem(self, known: KnownRegistry, run: ProbeRun) -> tuple[str, str] | None:
-        """Return the summary and the remedy of a warning about a registry, if one is due."""
+        """Return the summary and the remedy of a warning about a registry, or None."""
         name = run.name.registry
         result = run.result
         if self._upstreams.is_declared_down(_whole(run.name)):
@@ -237,7 +237,7 @@ class RegistryReporter:
         return not run.kind.is_check and best < Contact.RESPONDED
 
     def _unrecovered(self) -> Iterator[tuple[KnownRegistry, ProbeRun]]:
-        """Yield each registry with the probe that tells most, unless its repetition has succeeded."""
+        """Yield each registry with its most informative probe, unless a recheck has since succeeded."""
         for known in [*self._probes.registries.values()]:
             run = known.latest if known.result.outcome.is_failure else known.token_failure or known.latest
             if run and not self._has_recovered(run):
@@ -251,5 +251,5 @@ class RegistryReporter:
 
 
 def _whole(name: Reference) -> Reference:
-    """Return a name that only the outage of its whole registry concerns."""
+    """Return a name without a repository, which only an outage of the whole registry affects."""
     return replace(name, repository=HOST)

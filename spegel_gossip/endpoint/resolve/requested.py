@@ -1,7 +1,7 @@
-"""Remembers the name under which the runtime has requested each blob, and so which registry could send it.
+"""Remembers the name under which the runtime has requested each blob, and so the blob's registry.
 
-A download asks here while it runs, because the answers change: its pull can end, or the cluster can resolve
-another pull that needs the same blob.
+A download queries this module repeatedly, because the answers change: the download's pull can end, or the
+cluster can resolve another pull that needs the same blob.
 """
 
 from __future__ import annotations

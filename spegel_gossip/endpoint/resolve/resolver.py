@@ -1,7 +1,7 @@
 """Resolves image names for the container runtime.
 
-`Resolver.resolve` takes four steps: `choice` finds the image, `upstreams` gathers what `decision` asks for,
-and the name is served or left to the registry. Either way, the attempt goes into the ledger.
+In `Resolver.resolve`, `choice` finds the image, and `upstreams` gathers the inputs that `decision` asks for.
+The name is then served or left to the registry. Either way, the attempt is recorded in the ledger.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class Preview:
     decision: NameDecision
 
     was_refused: bool
-    """Whether the policy `login` has kept the image from the latest pull."""
+    """Whether the policy `login` refused the latest pull of the image."""
 
 
 class Resolver:
@@ -199,7 +199,10 @@ class Resolver:
         probe: ProbeResult,
         began_at: float,
     ) -> tuple[VerifiedManifest, str] | None:
-        """Serve a public image in an outage to a client that never retries. `probe` is that of its name."""
+        """Serve a public image in an outage to a client that never retries.
+
+        `probe` is the result of a probe for `name`.
+        """
         is_covered = (
             covers_outages(effective_policy(name, self._config)) and candidate.origin is Origin.PULLED
         )
@@ -250,7 +253,7 @@ class Resolver:
         )
 
     def lacks_login(self, name: Reference, digest: Digest) -> bool:
-        """Return whether the policy `login` refuses every pod an image of this node."""
+        """Return whether the policy `login` would refuse this node's image to every pod."""
         return self.checks_login(name) and not self.grants.knows_any(pinned(name, digest))
 
     async def run(self) -> None:
@@ -274,7 +277,7 @@ class Resolver:
     def _situation(
         self, name: Reference, candidate: Candidate | None, failed: PullAttempt | None
     ) -> Situation:
-        """Return what is known about a pull without a request. `failed` is the attempt before it."""
+        """Return what is known about a pull without sending a request. `failed` is the previous attempt."""
         now_ms = self._unix_ms()
         situation = Situation(
             policy=effective_policy(name, self._config),

@@ -1,4 +1,4 @@
-"""Gathers the inputs that `decide` asks for, and tells the evidence what containerd has achieved."""
+"""Gathers the inputs that `decide` asks for, and records containerd's successful pulls as evidence."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ from spegel_gossip.probes.results import (
 )
 
 CHECK_INTERVAL: Final = 10.0
-"""Seconds for which a check that did not fail serves all pulls from its registry."""
+"""Seconds for which all pulls from a registry reuse a check that did not fail."""
 
 NEAR: Final = 0.05
 """Round-trip time in seconds up to which every pull waits for a check, or at least for a connection."""
 
 STUCK_WAIT: Final = 1.0
-"""Seconds after which a probe has stalled if it waits where an earlier one has timed out."""
+"""Seconds after which a probe counts as stalled at a step where an earlier probe has timed out."""
 
 BRIEF_WAIT: Final = 1.5
 """Seconds that a pull waits if the cluster lacks the image, so that a probe only improves an error."""
@@ -93,7 +93,7 @@ class Upstreams:
         )
 
     def assume(self, name: Reference, situation: Situation) -> Situation:
-        """Fill in the inputs that cost a request, as if each ended like the latest one."""
+        """Fill in the inputs that cost a request, assuming that the latest results would repeat."""
         known = self.probes.registries.get(name.registry)
         failure = situation.earlier or NO_RESULT
         runs = []
@@ -151,7 +151,7 @@ class Upstreams:
         return situation, need
 
     async def probe(self, name: Reference) -> ProbeResult:
-        """Return what a probe of `name` finds within `PROBE_WAIT`. In a declared outage, none is sent."""
+        """Return a probe's result after at most `PROBE_WAIT`. In a declared outage, no probe is sent."""
         if self.is_declared_down(name):
             return NO_RESULT
         run = self.probes.start(name, ProbeKind.RESOLVE)
@@ -169,7 +169,7 @@ class Upstreams:
         return run.result.contact is Contact.COMPLETED and not run.result.outcome.is_failure
 
     def pull_succeeded(self, name: Reference, *, resolved_at_ms: int, could_connect: bool) -> None:
-        """Record that the registry resolved a pull. `could_connect` is what the mirror's probes said then."""
+        """Record that the registry resolved a pull. `could_connect` is whether probes connected then."""
         probes = self.probes
         at = self._instant_of(resolved_at_ms)
         registry = probes.registry(name.registry)
@@ -197,7 +197,7 @@ class Upstreams:
         return known.round_trip if (known := self.probes.registries.get(registry)) else 0.0
 
     def _start_check(self, name: Reference) -> ProbeRun | None:
-        """Return the check that serves a pull, or None if the latest one suffices."""
+        """Return the check that a pull waits for, or None if the latest check suffices."""
         registry = self.probes.registry(name.registry)
         if registry.check is None or trio.current_time() - registry.check.started_at >= CHECK_INTERVAL:
             registry.check = self.probes.start(name, ProbeKind.PING)
@@ -253,7 +253,7 @@ class Upstreams:
         return replace(situation, is_proved=False)
 
     async def _wait(self, run: ProbeRun, situation: Situation, deadline: float) -> ProbeResult:
-        """Return a probe's result, or its pending result once it has stalled. It then runs on."""
+        """Return a probe's result, or its pending result if it stalls. A stalled probe keeps running."""
         registry = self.probes.registry(run.name.registry)
         run.is_awaited = True
         while not run.done.is_set():
@@ -265,7 +265,7 @@ class Upstreams:
         return run.result
 
     def _stalls_at(self, run: ProbeRun, situation: Situation) -> float:
-        """Return when a pull stops waiting, unless its probe gets further before."""
+        """Return when a pull stops waiting, unless its probe reaches another step first."""
         evidence = self.probes.registry(run.name.registry).evidence
         waiting = [host for host in run.result.hosts if host.is_pending]
         step = max((host.step for host in waiting), default=ResolveStep.CONNECTION)
@@ -292,7 +292,7 @@ class Upstreams:
 
 
 def _with_login(answer: ProbeResult, login: LoginIdentity) -> ProbeResult:
-    """Return what a probe must repeat to ask the registry itself with a login."""
+    """Return the `repeats` argument for a probe that asks the registry itself with a login."""
     server = answer.server or answer
     return replace(NO_RESULT, endpoint=server.endpoint, login=login, lead_seconds=server.seconds)
 

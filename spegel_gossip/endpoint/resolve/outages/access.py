@@ -27,7 +27,7 @@ class Access:
         return public_at_ms > private_at_ms
 
     async def may_be_public(self, name: Reference, *, since_ms: int) -> bool:
-        """Return whether a probe could show that, and the repository has not denied one since a time."""
+        """Return whether a probe could prove public access, and no denial after `since_ms` stands."""
         public_at_ms, private_at_ms = await self._visibility(name)
         can_tell = any(one.shows_public_access for one in await self.endpoints_of(name.registry))
         return can_tell and private_at_ms <= max(public_at_ms, since_ms)
@@ -37,7 +37,7 @@ class Access:
         return max(await self._visibility(name))
 
     async def record_visibility(self, name: Reference, result: ProbeResult, at_ms: int) -> None:
-        """Publish the registry's response above all earlier ones, even if those came from a wrong clock."""
+        """Publish whether the repository is public, outranking earlier facts even from a wrong clock."""
         if result.endpoint is not None and result.proves_public:
             key = _key(FactKind.PUBLIC, repository_of(name), result.endpoint)
         elif result.outcome is ProbeOutcome.DENIED and not result.is_block_page:

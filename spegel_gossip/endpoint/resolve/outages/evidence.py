@@ -19,19 +19,20 @@ from spegel_gossip.probes.results import TEST_TIMEOUT, Contact, Opinion, ProbeRe
 from spegel_gossip.util.bounded import BoundedTable
 
 RUN_LENGTH: Final = 12
-"""Probes that must fail in a row. If half of all requests fail, a run has a chance of 1 in 4,096.
+"""Probes that must fail in a row. If half of all requests fail, such a run has a chance of 1 in 4,096.
 
-An attempt can begin one run at the host and one at the repository, and stays below 1 in 1,000.
+An attempt can begin one run at the host and another at the repository, so its chance of a false outage stays
+below 1 in 1,000.
 """
 
 TESTS_FOR_PROOF: Final = 2
-"""Test pulls that must fail in a row. Where probes take another route, containerd's has errors too."""
+"""Test pulls that must fail in a row. If probes are blocked, one chance error must not prove an outage."""
 
 TEST_INTERVAL: Final = 5.0
-"""Seconds for which the result of a test stands."""
+"""Seconds for which other pulls reuse the result of a test pull."""
 
 WATCHED_TEST_INTERVAL: Final = TEST_TIMEOUT + 2.0
-"""The same while a watcher repeats the test, which gives the next one time to end."""
+"""Replaces `TEST_INTERVAL` while a watcher repeats the test pull, so that the next test has time to end."""
 
 IDLE_TIMEOUT: Final = 60.0
 """Seconds without a failure or a pull after which a run must be proved from the start."""
@@ -40,10 +41,10 @@ MEMORY: Final = 600.0
 """Seconds for which a failure makes first attempts wait for a probe. The kubelet retries within 300 s."""
 
 MAX_PLACES: Final = 1_024
-"""Places of one registry with a run, and with a response. At the limit, the oldest needs a new proof."""
+"""The places of one registry that are tracked. At the limit, the oldest place needs a new proof."""
 
 HOST: Final = ""
-"""The `Place.repository` of a request that names none."""
+"""The `Place.repository` of a request that names no repository."""
 
 
 class Place(NamedTuple):
@@ -54,19 +55,19 @@ class Place(NamedTuple):
 
     @classmethod
     def of(cls, failure: ProbeResult, repository: str) -> Place:
-        """Return where one host has failed. A connection names no repository, whatever it was for."""
+        """Return the place of one host's failure. A failed connection counts for the whole host."""
         scope = HOST if failure.step is ResolveStep.CONNECTION else repository
         return cls(failure.endpoint, scope, failure.step, failure.login.key if failure.login else None)
 
 
 @dataclass(eq=False, slots=True)
 class FailureRun:
-    """The failures at one place since its last response. All pulls share it."""
+    """The failures at one place since the last response there. All pulls share the run."""
 
     place: Place
 
     failure: ProbeResult
-    """The latest failure. It is pending only if no probe has given up yet."""
+    """The latest failure, which is pending only if every probe of the run is still waiting."""
 
     began_at: float
     active_at: float
@@ -90,14 +91,15 @@ class FailureRun:
 
     @property
     def has_timed_out(self) -> bool:
-        """Whether failures here take so long that a pull should not wait for its own."""
+        """Whether probes here are so slow to fail that a pull should not wait for its own probe to end."""
         return self.failure.is_slow and not self.failure.is_pending
 
     @property
     def is_like_probes(self) -> bool:
-        """False if containerd gets a server error that probes do not.
+        """False if containerd gets a server error and probes do not.
 
-        Probes then go elsewhere, so a test shows nothing about other repositories than its own.
+        Probes then take another route than containerd, so a test pull counts only for the repository that it
+        has tested.
         """
         return self.opinion is not Opinion.SERVER_ERROR or self.failure.status >= 500
 
@@ -122,7 +124,7 @@ class FailureRun:
         return has_failed and self.length >= RUN_LENGTH and is_confirmed and not self.is_broken
 
     def tests_due(self, repository: str, now: float) -> int:
-        """Return how many tests must fail. One renews a proof, if it repeats an error that probes get."""
+        """Return how many test pulls must fail. One suffices to renew a proof that `is_like_probes`."""
         if self.opinion is None:
             return TESTS_FOR_PROOF
         if self._is_fresh(now) and (self.is_like_probes or repository == self.tested_repository):
@@ -176,7 +178,7 @@ class Evidence:
         return [run for place in places if (run := self._runs.get(place))]
 
     def is_suspect(self, repository: str, now: float) -> bool:
-        """Return whether a probe has lately failed at a step at which a first attempt could be covered."""
+        """Return whether a probe has recently failed at a step that does not depend on the login."""
         steps = [run.place.step for run in self.runs(now) if run.place.repository == repository]
         if latest := self._latest(now):
             steps.append(latest.result.step)
@@ -191,7 +193,7 @@ class Evidence:
         return (latest.result, now - latest.ended_at) if applies else None
 
     def recovered_at(self, repository: str) -> float:
-        """Return when failures last ended. They explain an earlier attempt, which then proves nothing."""
+        """Return when a run of failures last ended. Attempts that failed before then prove nothing."""
         return max(self._recovered_at.get(scope, -math.inf) for scope in (HOST, repository))
 
     def _latest(self, now: float) -> _Failure | None:
@@ -263,7 +265,7 @@ class Evidence:
         self._blocked_step = None
 
     def pulled(self, repository: str, at: float, *, has_cache: bool) -> None:
-        """Record that a host resolved containerd's pull. With a cache, it is unknown which one."""
+        """Record that a host resolved containerd's pull. With a cache, that host is unknown."""
         scopes = {repository} if has_cache else {repository, HOST}
         for run in [*self._runs.values()]:
             if run.place.repository in scopes and run.began_at <= at:

@@ -1,4 +1,11 @@
-"""Proves that a run of failures is an outage: more probes lengthen it, and test pulls confirm it."""
+"""Proves that a run of failures is an outage: more probes lengthen the run, and test pulls confirm it.
+
+The proof of silence begins when a pull's probe has waited `TEST_TIMEOUT` at one step. After a slow failure, a
+*watcher* repeats the test pull in the background, so that later pulls need not wait for a test.
+
+Repositories do not share their failures, although that would save requests. If they did, a repository that
+fails at random would lose the check of its pull secrets whenever another repository is down.
+"""
 
 from __future__ import annotations
 
@@ -32,16 +39,16 @@ from spegel_gossip.probes.results import (
 log = structlog.get_logger(__name__)
 
 SPACING: Final = 0.05
-"""Seconds after which a request of a proof no longer waits for the one before it."""
+"""Seconds after which a proof sends its next request, even if the previous request has not ended."""
 
 STALL_SPACING: Final = 0.5
-"""The same for probes while none has failed yet, because the registry may only be slow."""
+"""Replaces `SPACING` for probes until a probe has failed, because the registry may only be slow."""
 
 TEST_DELAY: Final = 1.0
-"""Seconds for which tests wait for the probes after a prompt error. A response then makes them needless."""
+"""Seconds for which test pulls wait for the probes after a prompt error, since a response ends the proof."""
 
 REPOSITORY_WATCH: Final = PULL_WAIT - TEST_TIMEOUT
-"""Seconds for which the proof of one repository is watched. Its pull waits no longer after a stall."""
+"""Seconds for which one repository's proof is watched. That is the longest a pull waits after a stall."""
 
 MAX_PROMPT_PROOFS: Final = 4
 """Repositories of one registry whose prompt errors are proved at once. At the limit, a pull waits its turn.
@@ -58,7 +65,7 @@ class OutageProver:
         """The runs that a background task is proving or watching."""
 
     async def prove(self, probe: ProbeRun, failure: ProbeResult) -> bool:
-        """Return whether every host is down at which a pull's probe has failed or stalled."""
+        """Return whether all the hosts at which a pull's probe has failed or stalled are down."""
 
         async def prove_host(host: ProbeResult) -> None:
             if not await self._prove_host(probe, host):
@@ -111,7 +118,7 @@ class OutageProver:
         self, registry: KnownRegistry, run: FailureRun, name: Reference, failure: ProbeResult
     ) -> bool:
         """Return False if the proof must wait for its turn."""
-        # A host's proof serves every pull, and that of a slow failure needs all the time that a pull has.
+        # A host's proof serves every pull, and proving a slow failure takes all the time that a pull has.
         if not (run.is_of_host or failure.is_slow):
             if len(registry.prompt_proofs) >= MAX_PROMPT_PROOFS:
                 return False
@@ -184,7 +191,7 @@ class OutageProver:
         return opinion.is_failure
 
     async def _watch(self, run: FailureRun, name: Reference, failure: ProbeResult, began_at: float) -> None:
-        """Keep a proof fresh whose tests take so long that no pull should wait for the next one."""
+        """Repeat a slow test pull in the background, so that pulls find a fresh proof without waiting."""
         due_at = 0.0
         while run.is_like_probes:
             ends_at = run.needed_at + IDLE_TIMEOUT if run.is_of_host else began_at + REPOSITORY_WATCH
@@ -207,7 +214,7 @@ class OutageProver:
         registry.notify()
 
     async def _ask(self, run: FailureRun, name: Reference, failure: ProbeResult) -> Opinion:
-        """Have containerd make a test pull. If it cannot, send a probe, unless those may be blocked.
+        """Have containerd make a test pull. If containerd cannot, send a probe unless probes are blocked.
 
         A probe with a login is a test pull already.
         """
@@ -224,7 +231,7 @@ class OutageProver:
 
 
 async def _hedge(request: Callable[[], Awaitable[None]], count: int, spacing: float) -> None:
-    """Send requests in turn, but start each at most `spacing` seconds after the one before it."""
+    """Send requests in turn, but wait at most `spacing` seconds before starting the next request."""
 
     async def send(done: trio.Event) -> None:
         await request()

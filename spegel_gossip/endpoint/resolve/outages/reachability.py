@@ -22,7 +22,7 @@ class Reachability:
     unix_ms: Callable[[], int]
 
     def contact(self, registry: str, latest: ProbeResult) -> Contact:
-        """Return the furthest that a probe of any node is known to have got, at a host that is in use."""
+        """Return the furthest stage that any node's probe has reached at a host that is still in use."""
         fact = self.facts.own(FactKey(FactKind.PROGRESS, registry))
         is_direct = latest.server is not None and not latest.has_cache
         has_responded = fact is not None and fact.version >= Contact.RESPONDED
@@ -64,7 +64,7 @@ class Reachability:
             self.facts.publish(FactKey(FactKind.SERVER_REACHED, registry), Fact(0))
 
     async def adopt(self, registry: str, latest: ProbeResult) -> None:
-        """Adopt what other nodes' probes have achieved, so that it outlives those nodes."""
+        """Copy the facts about other nodes' probes, so that the facts outlive those nodes."""
         reached = FactKey(FactKind.SERVER_REACHED, registry)
         if not self.facts.own(reached) and await self.facts.lookup(reached):
             self.facts.publish(reached, Fact(0))

@@ -1,4 +1,4 @@
-"""Runs probes so that they outlive their pulls, and hands what they see to those that keep evidence."""
+"""Runs probes in the background, where pulls can share them, and records their results as evidence."""
 
 from __future__ import annotations
 
@@ -39,13 +39,13 @@ from spegel_gossip.util.bounded import BoundedTable
 log = structlog.get_logger(__name__)
 
 SHARE_WITHIN: Final = 1.0
-"""Seconds for which a running probe serves other pulls. An older one may predate the registry's return."""
+"""Seconds for which other pulls may join a running probe. An older probe may predate a recovery."""
 
 MAX_PROBES: Final = 256
-"""Concurrent probes. At the limit, the name is left to the registry. As many again can serve proofs."""
+"""Concurrent probes for pulls, and separately for proofs. At the limit, a name is left to the registry."""
 
 MAX_REGISTRIES: Final = 256
-"""Registries with evidence. At the limit, the least recently used must prove its outage again."""
+"""Registries with evidence. At the limit, the least recently used registry needs a new proof."""
 
 SKIPPED: Final = ProbeResult(ProbeOutcome.INCONCLUSIVE, f"{MAX_PROBES} probes were already running")
 
@@ -69,7 +69,7 @@ class ProbeRun:
     done: trio.Event = field(default_factory=trio.Event)
 
     is_awaited: bool = False
-    """Whether a pull has asked for it. The failure of any other probe begins no outage."""
+    """Whether a pull has asked for this probe. Only the failure of such a probe can begin an outage."""
 
     @property
     def repository(self) -> str:
@@ -101,7 +101,7 @@ class KnownRegistry:
     """The runs whose proofs count against `MAX_PROMPT_PROOFS`."""
 
     latest: ProbeRun | None = None
-    """The latest probe of all hosts that has ended."""
+    """The latest finished probe, not counting a proof's repetitions at a single host."""
 
     check: ProbeRun | None = None
     """The latest `GET /v2/` for a pull, unless a probe has failed since."""
@@ -110,7 +110,7 @@ class KnownRegistry:
     """The latest failed probe of each repository, for `doctor`."""
 
     token_failure: ProbeRun | None = None
-    """A survey that has failed at the token service, until a probe passes it. A check never asks there."""
+    """A survey that failed at the token service, kept until a probe passes that step. Pings never do."""
 
     round_trip: float = 0.0
     has_pulled_images: bool = False
@@ -172,7 +172,7 @@ class ProbeRunner:
         return self.best_contact(registry)
 
     def is_slow_to_fail(self, name: Reference) -> bool:
-        """Return whether a running probe that concerns a name is slow, or the latest one was."""
+        """Return whether a running probe or the latest probe shows that a pull of `name` would be slow."""
         known = self.registries.get(name.registry)
         now = trio.current_time()
         runs = list(self._running)
@@ -188,7 +188,7 @@ class ProbeRunner:
     def start(
         self, name: Reference, kind: ProbeKind, *, may_join: bool = True, repeats: ProbeResult | None = None
     ) -> ProbeRun:
-        """Start a probe, or join one that has just begun."""
+        """Start a probe, or join an equal probe that has just begun."""
         now = trio.current_time()
         if may_join:
             for run in self._running:
@@ -209,7 +209,7 @@ class ProbeRunner:
         return run
 
     async def repeat(self, name: Reference, kind: ProbeKind, failure: ProbeResult) -> None:
-        """Probe again where one host has failed. As in a test, `TEST_TIMEOUT` at one step is a failure."""
+        """Repeat a probe at the host that has failed. Waiting `TEST_TIMEOUT` at one step is a failure."""
         async with self._repetitions:
             now = trio.current_time()
             run = ProbeRun(name, kind, now, now, failure)
@@ -223,7 +223,7 @@ class ProbeRunner:
         self._record(run)
 
     async def send(self, name: Reference, kind: ProbeKind, *, skips_caches: bool = False) -> ProbeResult:
-        """Send a probe whose result the caller alone receives."""
+        """Send a probe whose result is neither shared with pulls nor recorded as evidence."""
         result = await self.raw_probe(name, kind, skips_caches=skips_caches)
         return await self.without_cache_miss(name.registry, await self._without_rootless(name, kind, result))
 
@@ -239,7 +239,11 @@ class ProbeRunner:
         return any([await self.reachability.has_had_root(registry, server) for server in servers])
 
     async def _without_rootless(self, name: Reference, kind: ProbeKind, result: ProbeResult) -> ProbeResult:
-        """Let a 404 stand if `/v2/` has never worked there, as at a registry of static files."""
+        """Treat a 404 for `/v2/` as a failure only at a host where `/v2/` has worked before.
+
+        If such a 404 lacks a registry's headers, a proxy has dropped the registry's route. A registry of
+        static files, however, never serves `/v2/`.
+        """
         hosts = [*result.hosts]
         for index, host in enumerate(hosts):
             if host.lacks_route and not await self.reachability.has_had_root(name.registry, host):

@@ -1,7 +1,7 @@
-"""Learns, while a registry is up, what an outage requires and checks do not reveal.
+"""Sends *surveys*: probes of a working registry that learn what the mirror must know in an outage.
 
-That is whether probes can complete, whether a repository or an image is public, and whether the registry
-behind a pull-through cache is reachable.
+A survey shows whether probes can complete, whether a repository or an image is public, and whether the
+registry behind a pull-through cache is reachable. Checks reveal none of that.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ SURVEY_INTERVAL_MS: Final = 3_600_000
 """Age at which the cluster's knowledge of whether a repository is public is renewed after a pull."""
 
 SURVEY_RETRY_MS: Final = 600_000
-"""The same after a survey whose probe did not complete."""
+"""Replaces `SURVEY_INTERVAL_MS` after a survey whose probe did not complete."""
 
 MAX_SURVEYED: Final = 4_096
-"""At the limit, the oldest repository may be probed again, or a pause loses its survey."""
+"""At the limit, the oldest repository may be probed again, or the oldest postponed survey is dropped."""
 
 
 class Surveyor:
@@ -41,7 +41,7 @@ class Surveyor:
         self._queue(self._survey, name, name.registry)
 
     def survey_image(self, image: Reference) -> None:
-        """Open a digest to every pod under the policy `login`, if the registry serves it to a guest."""
+        """Open a digest to every pod under the policy `login`, if the registry serves it without a login."""
         self._queue(self._survey_image, image, str(image))
 
     def resume(self) -> None:
