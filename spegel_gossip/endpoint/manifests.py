@@ -26,8 +26,8 @@ from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, parse_manifest_untrus
 
 log = structlog.get_logger(__name__)
 
-MAX_CACHED_BYTES = 4 * 1024 * 1024
-"""Size of the manifest cache. At a few KiB per image, it holds hundreds of images."""
+MAX_CACHED_BYTES = 1024 * 1024
+"""Size of the manifests in the cache, which is enough for hundreds. Parsed, they take over twice as much."""
 
 MAX_CACHED_MANIFEST_BYTES = 256 * 1024
 """The size of the largest manifest to cache, so that one image cannot evict all others."""
