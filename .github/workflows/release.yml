@@ -1,4 +1,4 @@
-# A release: images for amd64 and arm64, their SBOMs, the chart and the wheel, signed with cosign (keyless).
+# A release: images for amd64 and arm64, their SBOMs, the chart and the wheels, signed with cosign (keyless).
 #
 # This file has not run on GitHub yet. tests/image/test_release_workflow.py runs its commands up to the signing, against a
 # local registry.
@@ -32,11 +32,13 @@ jobs:
           # An account's name can have capitals, but a repository's cannot.
           owner=$(echo "$GITHUB_REPOSITORY_OWNER" | tr '[:upper:]' '[:lower:]')
           printf '%s\n' "VERSION=$version" "IMAGE=$REGISTRY/$owner/spegel-gossip" "CHARTS=$REGISTRY/$owner/charts" >>"$GITHUB_ENV"
-      - name: Build one wheel for both images
+      - name: Point the chart and the links at this repository
+        run: python3 scripts/lib/set_addresses.py "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" "$IMAGE" "$GITHUB_REF_NAME"
+      - name: Build one wheel for both images, and the plugin's wheel
         run: |
           python3 -m venv "$RUNNER_TEMP/wheel"
           "$RUNNER_TEMP/wheel/bin/pip" install --quiet --require-hashes --no-deps --only-binary=:all: -r deploy/build-requirements.txt
-          "$RUNNER_TEMP/wheel/bin/pip" wheel --quiet --no-build-isolation --no-deps -w dist .
+          "$RUNNER_TEMP/wheel/bin/pip" wheel --quiet --no-build-isolation --no-deps -w dist . ./plugin
           echo "WHEEL=$(echo "$PWD"/dist/spegel_gossip-*.whl)" >>"$GITHUB_ENV"
       # Nothing runs inside the image while it is built, so arm64 needs no emulator.
       - name: Build the images

@@ -3,9 +3,11 @@
 import hashlib
 import json
 import os
+import re
 import shutil
 import socket
 import subprocess
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -68,6 +70,8 @@ def test_both_images_and_the_chart_are_pushed(registry, tmp_path):
         "GITHUB_ACTOR": USER,
         "GITHUB_REF_NAME": f"v{__version__}",
         "GITHUB_REPOSITORY_OWNER": "Example",
+        "GITHUB_REPOSITORY": "Example/mirror",
+        "GITHUB_SERVER_URL": "https://git.example.com",
     }
     logged_in = {"TOKEN": PASSWORD, "HOME": str(tmp_path), "SSL_CERT_FILE": str(tmp_path / "registry.crt")}
 
@@ -94,3 +98,17 @@ def test_both_images_and_the_chart_are_pushed(registry, tmp_path):
     manifest = shell(f"{inspect} --raw docker://{registry}/example/charts/spegel-gossip:$VERSION", logged_in)
     to_sign = (checkout / "dist" / "digest-chart").read_text().strip()
     assert to_sign == f"sha256:{hashlib.sha256(manifest.encode()).hexdigest()}"
+
+    published = f"oci://{registry}/example/charts/spegel-gossip --version $VERSION"
+    values = "--set cluster.key.existingSecret=key,prometheusRule.enabled=true"
+    rendered = shell(f"helm template {published} {values}", logged_in)
+    assert set(re.findall(r'image: "?([^\s"]+)', rendered)) == {
+        f"{registry}/example/spegel-gossip:{__version__}"
+    }
+    texts = [rendered]
+    for name in ("spegel_gossip", "kubectl_spegel_gossip"):
+        with zipfile.ZipFile(checkout / "dist" / f"{name}-{__version__}-py3-none-any.whl") as wheel:
+            texts.append("".join(wheel.read(one).decode() for one in wheel.namelist() if one.endswith(".py")))
+    for text in texts:
+        links = set(re.findall(r"https://\S+/blob/[^/]+/docs", text))
+        assert links == {f"https://git.example.com/Example/mirror/blob/v{__version__}/docs"}
