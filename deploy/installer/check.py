@@ -96,14 +96,14 @@ def print_next_steps(context: str | None) -> None:
     if not shutil.which("kubectl-spegel_gossip"):
         print_line("Install the kubectl plugin, with pipx or `uv tool`:")
         print_line(f"  {shlex.join(['pipx', 'install', str(ROOT / 'plugin')])}")
-    print_line("Look at the mirror:")
     flag = f" --context {shlex.quote(context)}" if context else ""
-    for command, purpose in (
-        ("doctor", "check every node"),
-        ("dashboard", "open the status page"),
-        ("why POD", "see where a pod's images came from"),
+    for purpose, command in (
+        ("Check every node:", "doctor"),
+        ("Open the status page:", "dashboard"),
+        ("See where a pod's images came from:", "why POD"),
     ):
-        print_line(f"  kubectl spegel-gossip {command + flag:<{len('dashboard' + flag)}}    # {purpose}")
+        print_line(purpose)
+        print_line(f"  kubectl spegel-gossip {command}{flag}")
 
 
 def _is_excused(cluster: Cluster, established: Collection[str]) -> bool:
