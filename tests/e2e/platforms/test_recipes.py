@@ -2,6 +2,7 @@
 
 import itertools
 import tomllib
+from dataclasses import replace
 
 import pytest
 import yaml
@@ -10,7 +11,7 @@ from kube.documents import code_block
 from lab import images
 from lab.kubelet import pull
 from lab.node import PEER_PORT
-from lab.platforms import CERTS, PLATFORMS, bottlerocket_files, platform_like
+from lab.platforms import CERTS, PLATFORMS, bottlerocket_files, default_chart, platform_like
 from lab.process import run, wait_until
 from lab.registry import HOST
 from lab.shipped import herd_copies
@@ -126,6 +127,30 @@ def test_a_registry_with_a_login_on_bottlerocket_needs_the_recipes_own_entry(lab
 
     assert herd_copies(lab, nodes, HOST, seed=next(SEEDS)) == 1
     assert nodes[0].problems() == []
+
+
+@pytest.mark.matrix
+def test_a_proxy_cache_with_a_private_ca_sends_one_copy(lab, boot, tmp_path):
+    """The lab's registry stands in for the cache, and the registry behind it does not exist."""
+    hosts = code_block("docs/tasks/proxy-cache.md", "override_path", language="toml")
+    files = {f"{CERTS}/origin.test/hosts.toml": hosts.replace("harbor.example.com", HOST)}
+    values = tmp_path / "values.yaml"
+    values.write_text(code_block("docs/tasks/network.md", "node-ca", language="yaml"))
+    first, second = nodes = boot(replace(default_chart(files=files), shipped=str(values)), count=2)
+    for node in nodes:
+        node.image_has_lab_ca = False
+    lab.start_nodes(nodes=nodes)
+    image = images.image(next(SEEDS), [2 * images.MIB])
+    lab.registry.push(image, "hub/team/app", "v1")
+    name = "origin.test/team/app:v1"
+    assert pull(first, name).error == ""
+    second.wait_holders(name, first.name)
+    lab.registry.forget()
+
+    assert pull(second, name).error == ""
+
+    assert lab.registry.blob_bytes(image) == 0
+    assert second.problems() == []
 
 
 def paste_k0s_recipe(node):
