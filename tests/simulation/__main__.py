@@ -17,7 +17,7 @@ from pathlib import Path
 from simulation import scenario as values
 from simulation.aged_oracle import judge_aged
 from simulation.aged_story import draw_aged
-from simulation.draw import SITES_CHANCE, draw
+from simulation.draw import FAR_CHANCE, SITES_CHANCE, draw
 from simulation.faults import slow_nodes
 from simulation.mutations import MUTATIONS
 from simulation.oracle import judge
@@ -45,9 +45,16 @@ def main():
         metavar="SHARE",
         help="the share of seeds that span sites",
     )
+    parser.add_argument(
+        "--far",
+        type=float,
+        default=FAR_CHANCE,
+        metavar="SHARE",
+        help="the share of seeds whose registries become far, hosted ones",
+    )
     options = parser.parse_args()
-    with_sites = partial(draw, sites_chance=options.sites)
-    options.draw, options.judge = (draw_aged, judge_aged) if options.aged else (with_sites, judge)
+    usual = partial(draw, sites_chance=options.sites, far_chance=options.far)
+    options.draw, options.judge = (draw_aged, judge_aged) if options.aged else (usual, judge)
     if options.warming:
         options.draw, options.judge = draw_warming, judge_warming
     if options.mutate:
@@ -125,6 +132,8 @@ def _cluster(scenario):
         return "several sites"
     if not all(isinstance(one, values.Pull | values.Push | values.Import) for one in scenario.events):
         return "faults"
+    if any(one.loss for one in scenario.nodes):
+        return "packet loss"
     return "uneven nodes" if slow_nodes(scenario) else "alike nodes"
 
 

@@ -114,7 +114,7 @@ class Cluster:
         """Without a `directory` there are no mirrors."""
         self.scenario, self.catalog, self.directory = scenario, catalog, directory
         self.clock, self.result = Clock(), Run()
-        self.network = Network(self.clock)
+        self.network = Network(self.clock, scenario.seed)
         self.began_at = scenario.age if directory else 0
         self.nodes, self._registries, self.caches = [], {}, {}
         self.sites = {node.site: SiteLink(node.site) for node in scenario.nodes}
@@ -181,7 +181,7 @@ class Cluster:
                 self.nursery.cancel_scope.cancel()
 
     def _count_bytes(self):
-        self.result.registry_bytes = sum(host.sent for host in self.network.names.values())
+        self.result.registry_bytes = sum(host.sent for host in set(self.network.names.values()))
         self.result.bytes_between_sites = sum(node.host.sent_to_other_sites for node in self.nodes)
         for registry in self._registries.values():
             self.result.manifest_downloads += registry.manifest_downloads
@@ -200,7 +200,10 @@ class Cluster:
             rate = settings.rate
             host = Host(f"10.9.0.{number}", Link(rate), Link(rate), settings.latency, is_registry=True)
             host.per_connection = settings.per_connection
-            self.network.hosts[host.ip] = self.network.names[settings.host] = host
+            host.is_hosted = settings.is_hosted
+            self.network.hosts[host.ip] = host
+            for name in (settings.host, settings.token_host, settings.blob_host):
+                self.network.names[name] = host
             registry = self._registries[settings.host] = RegistryModel(
                 settings, self.catalog, self.wall_clock
             )
@@ -327,6 +330,7 @@ class SimulatedNode:
         route = settings.route and Link(settings.route)
         self.host = Host(f"10.0.0.{number + 1}", down, up, settings.latency, settings.zone, route)
         self.host.site = cluster.sites[settings.site]
+        self.host.loss = settings.loss
         cluster.network.hosts[self.host.ip] = self.host
         self.containerd = Containerd(
             settings.containerd,

@@ -132,6 +132,7 @@ class _Rollout:
             *(losses[type(one)] for one in scenario.all(*losses) if one.at < self._end),
             *("slow node" for _ in slow_nodes(scenario)),
             *["slow link between sites"] * self._has_slow_site(),
+            *["packet loss"] * any(one.loss for one in scenario.nodes),
             *("cancelled pull" for one in self._pulls.values() if one.cancel_after < math.inf),
             *(["dead cache"] if cache and cache.kind == "dead" else []),
         ]

@@ -5,23 +5,74 @@ from dataclasses import replace
 
 from simulation.dice import Dice
 from simulation.mishaps import Mishaps
-from simulation.rollouts import BusyHerd, NextImage, Rollout, SlowHolder, SlowLeaseHolder, ThinUplink
-from simulation.scenario import Site
+from simulation.rollouts import (
+    SAMPLES,
+    BusyHerd,
+    FarHerd,
+    NextImage,
+    Rollout,
+    SlowHolder,
+    SlowLeaseHolder,
+    ThinUplink,
+    measuring_pulls,
+)
+from simulation.scenario import Site, layers
 
-RARE_ROLLOUTS = {6: BusyHerd, 10: SlowHolder, 14: ThinUplink, 16: SlowLeaseHolder}
+RARE_ROLLOUTS = {6: BusyHerd, 10: SlowHolder, 12: FarHerd, 14: ThinUplink, 16: SlowLeaseHolder}
 """By the seed's remainder after division by 20."""
 
 SITES_CHANCE = 0.25
+FAR_CHANCE = 1 / 3
+TINY_LAYERS_CHANCE = 1 / 3
 
 
-def draw(seed, sites_chance=SITES_CHANCE):
+def draw(seed, sites_chance=SITES_CHANCE, far_chance=FAR_CHANCE):
     """An even seed is two rollouts, and an odd one is a series of mishaps. Sites change nothing else."""
     if seed % 2:
         scenario = Mishaps(seed).scenario()
     else:
         rollout = RARE_ROLLOUTS.get(seed % 20, Rollout)(seed)
         scenario = NextImage(f"next {seed}").add_to(rollout.scenario())
+        scenario = TinyLayers(f"tiny {seed}").add_to(scenario)
+    scenario = Hosting(f"far {seed}").move_registries(scenario, far_chance)
     return Geography(f"sites {seed}").spread(scenario, sites_chance)
+
+
+class TinyLayers(Dice):
+    """Adds the layers that lines such as `WORKDIR` and `COPY entrypoint.sh` leave in an image."""
+
+    def add_to(self, scenario):
+        if not self._chance(TINY_LAYERS_CHANCE):
+            return scenario
+        images = (one if one in SAMPLES else self._padded(one) for one in scenario.images)
+        return replace(scenario, images=tuple(images))
+
+    def _padded(self, image):
+        sizes = [self._pick(100, 400, 1500, 3000, 30_000) for _ in range(self._pick(5, 10, 20))]
+        padded = list(image.layers)
+        for layer in layers(f"{padded[0].name}-tiny", *sizes):
+            padded.insert(self._rng.randint(1, len(padded)), layer)
+        return replace(image, layers=tuple(padded))
+
+
+class Hosting(Dice):
+    """Turns the registries into hosted ones, with round trips of 20 to 160 ms."""
+
+    PULL_ROUND_TRIPS = 30
+
+    def move_registries(self, scenario, chance):
+        if not self._chance(chance):
+            return scenario
+        round_trip = self._pick(*FarHerd.ROUND_TRIPS)
+        hosted = {"latency": round_trip / 2, "has_logins": True, "is_hosted": True}
+        registries = tuple(replace(one, **hosted) for one in scenario.registries)
+        events, last = scenario.events, measuring_pulls()[-1]
+        if last in events:  # The rollout must still begin after the measurements.
+            delay = self.PULL_ROUND_TRIPS * round_trip
+            events = [
+                replace(one, at=round(one.at + delay, 2)) if one.at > last.at else one for one in events
+            ]
+        return replace(scenario, registries=registries, events=tuple(events))
 
 
 class Geography(Dice):

@@ -1,4 +1,7 @@
-"""The causes for which the oracle excuses a pull, under their headings in docs/internals/exceptions.md."""
+"""The causes for which the oracle excuses a pull.
+
+Each has a heading in tests/allowances.md or docs/internals/exceptions.md.
+"""
 
 HEADINGS = {
     "corrupt copy": "A corrupt copy fails one attempt",

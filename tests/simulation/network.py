@@ -8,6 +8,7 @@ import contextvars
 import errno
 import math
 import os
+import random
 import socket
 import struct
 from collections import deque
@@ -17,6 +18,7 @@ import trio
 from trio._socket import _SocketType
 
 from simulation.clock import BYTE_SECONDS, PROCESS
+from simulation.congestion import CongestionWindow
 
 HOST = contextvars.ContextVar("host")
 MBIT = 125_000
@@ -57,6 +59,9 @@ class Host:
     site: SiteLink | None = None
     per_connection: float | None = None
     is_registry: bool = False
+    is_hosted: bool = False
+    """Whether connections to this host pay for a TLS handshake and for slow start."""
+    loss: float = 0
     is_absent: bool = False
     listeners: dict = field(default_factory=dict)
     """By port: a function that takes the client's host and returns the server's end of a connection."""
@@ -70,10 +75,14 @@ class Host:
     def is_apart_from(self, other):
         return bool(self.site and other.site) and self.site is not other.site
 
+    def loss_to(self, other):
+        return 0 if other is self or other.is_registry else self.loss
+
 
 class Network(trio.abc.SocketFactory, trio.abc.HostnameResolver):
-    def __init__(self, clock):
+    def __init__(self, clock, seed=0):
         self.clock = clock
+        self.rng = random.Random(seed)
         self.hosts = {}
         self.names = {}
         self._rules = []
@@ -127,6 +136,8 @@ class Network(trio.abc.SocketFactory, trio.abc.HostnameResolver):
         near, far = make_end(), target.listeners[port](source)
         near.out, far.out = Flow(self, source, target, near, far), Flow(self, target, source, far, near)
         near.into, far.into = far.out, near.out
+        if target.is_hosted:
+            near.out.wait_for_handshake()
         return near
 
     def close(self):
@@ -166,6 +177,14 @@ class Flow:
         self._is_sending = self._is_counted = False
         self._unread = 0
         self.queued = 0
+        self._congestion = None
+        if (loss := source.loss_to(target)) or source.is_hosted:
+            self._congestion = CongestionWindow(2 * self._delay, loss, network.rng)
+
+    def wait_for_handshake(self):
+        """Hold back the first request for the one round trip of TLS 1.3. Nothing is encrypted."""
+        self._is_sending = True
+        self._clock.call_at(self._clock.now + 2 * self._delay, self.resume)
 
     def put(self, data):
         self._queue.append(data)
@@ -193,6 +212,8 @@ class Flow:
         if self._is_sending:
             return
         is_ready = bool(self._queue) and (self._unread < self._window or not self._queue[0])
+        if self._congestion and not self._congestion.is_open:
+            is_ready = False
         if is_ready and self._network.fails(self._source, self._target, "tcp", "send"):
             self._network._stalled.append(self)
             self._is_sending, is_ready = True, False
@@ -209,6 +230,8 @@ class Flow:
             self._links[-1].rate = self._source.per_connection * MBIT
         share = min((link.rate / link.flows for link in self._links), default=math.inf)
         room, chunks, size = int(min(MAX_TURN, max(2 * PACKET, share * TURN_SECONDS))), [], 0
+        if self._congestion:
+            room = min(room, self._congestion.next_burst(self._clock.now))
         while self._queue and size < room:
             chunk = self._queue.popleft()
             if chunk and len(chunk) > room - size:
@@ -227,7 +250,14 @@ class Flow:
             link.free_at = max(link.free_at, now) + size / link.rate
             # A single packet does not wait for the other flows' turns, which stand for many packets.
             sent_at = max(sent_at, link.free_at if size > PACKET else now + size / link.rate)
+        if self._congestion:
+            sent_at += self._congestion.send(size, now)
+            self._clock.call_at(sent_at + 2 * self._delay, self._acknowledged, size)
         self._clock.call_at(sent_at, self._sent, chunks)
+
+    def _acknowledged(self, size):
+        self._congestion.acknowledge(size)
+        self.send()
 
     def _sent(self, chunks):
         self._clock.call_at(self._clock.now + self._delay, self._receiver.arrive, chunks)
@@ -445,7 +475,8 @@ class Udp:
 
     def sendto(self, data, address):
         network, target = self._network, self._network.hosts[address[0]]
-        if not network.fails(self._host, target, "udp"):
+        is_lost = network.rng.random() < self._host.loss_to(target)
+        if not (is_lost or network.fails(self._host, target, "udp")):
             arrives_at = network.clock.now + network.delay(self._host, target)
             network.clock.call_at(arrives_at, self._arrive, target, bytes(data))
 

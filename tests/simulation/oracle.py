@@ -326,6 +326,7 @@ class _Judge:
             **dict.fromkeys(names, True),
             "peer short of CPU": any(node.cpu for node in nodes),
             "slow route to the registry": any(node.route for node in nodes),
+            "packet loss": any(node.loss for node in nodes),
             "uneven disks": len({node.disk for node in nodes}) > 1,
             "uneven links": len({(node.down, node.up or node.down) for node in nodes}) > 1,
         }

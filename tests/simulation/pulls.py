@@ -3,6 +3,7 @@
 import itertools
 import json
 import math
+import re
 from collections import Counter, defaultdict
 from contextlib import asynccontextmanager, closing, nullcontext, suppress
 from dataclasses import dataclass, field
@@ -352,7 +353,7 @@ class _Pull:
             status, is_repeated = response.status, statuses[-1:] == [response.status]
             statuses.append(status)
             if status == 401 and source == self._hosts[-1] and not is_repeated:
-                await self._log_in(source)
+                await self._log_in(response.headers.get("www-authenticate", ""))
             elif status == 401:
                 raise PullError("pull access denied")
             elif len(statuses) >= attempts or not (
@@ -363,7 +364,8 @@ class _Pull:
     async def _follow(self, host, method, target, headers, what, read):
         """Send one request, and follow its redirects."""
         while True:
-            role = {self._hosts[-1]: "registry", self._puller.mirror: "mirror"}.get(host, "cache")
+            role = {self._hosts[-1]: "registry", self._puller.mirror: "mirror"}.get(host)
+            role = role or ("cache" if host in self._hosts else "CDN")
             token = {"authorization": f"Bearer {self._token}"} if role == "registry" and self._token else {}
             response, connection = await self._round_trip(host, Request(method, target, headers | token))
             self._puller.trace(f"{what} at the {role}: {response.status}")
@@ -378,7 +380,9 @@ class _Pull:
                 raise PullError(f"failed to do request: {url.geturl()}")
             host, target = (url.hostname, url.port or 80), url._replace(scheme="", netloc="").geturl()
 
-    async def _log_in(self, host):
+    async def _log_in(self, challenge):
+        realm = re.search(r'realm="http://([^/]+)', challenge)
+        host = realm[1] if realm else self._registry, 80
         request = Request("GET", "/token", {"authorization": LOGIN} if self._has_login else {})
         try:
             response, connection = await self._round_trip(host, request)

@@ -128,6 +128,8 @@ class RegistryModel:
 
     async def respond(self, request, client):
         match = _PATH.fullmatch(request.path)
+        if self._settings.is_hosted and request.headers["host"].startswith(self._settings.blob_host):
+            return self._content(request, *match.groups())
         is_user = request.headers.get("authorization") in {LOGIN, "Bearer user"}
         kinds = {"all", match and match[2], "anonymous" if match and not is_user else None}
         kinds.add("downloads" if match and request.method == "GET" else None)
@@ -153,6 +155,8 @@ class RegistryModel:
             response = Response(200, {"content-type": "text/html"}) if is_html else Response(200, {}, b"{}")
         elif match[1] in self._private and not is_user:
             response = self._challenge(',error="insufficient_scope"')
+        elif self._settings.is_hosted and match[2] == "blobs":
+            response = Response(307, {"location": f"http://{self._settings.blob_host}{request.path}"})
         else:
             response = self._content(request, *match.groups())
         response = next((Response(fault.kind) for fault in faults if isinstance(fault.kind, int)), response)
@@ -175,10 +179,9 @@ class RegistryModel:
         return response
 
     def _challenge(self, more=""):
-        host = self._settings.host
-        return Response(
-            401, {"www-authenticate": f'Bearer realm="http://{host}/token",service="{host}"{more}'}
-        )
+        realm = f"http://{self._settings.token_host}/token"
+        challenge = f'Bearer realm="{realm}",service="{self._settings.host}"{more}'
+        return Response(401, {"www-authenticate": challenge})
 
     def _content(self, request, repository, kind, reference):
         digest = self._tags.get((repository, reference), reference)

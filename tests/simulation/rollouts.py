@@ -8,6 +8,7 @@ import math
 from dataclasses import replace
 
 from simulation.dice import Dice
+from simulation.far_registries import LOSSY, rollouts
 from simulation.faults import slow_nodes
 from simulation.network import MBIT
 from simulation.scenario import (
@@ -224,6 +225,24 @@ class ThinUplink(Dice):
             (Registry(rate=rate, latency=self._pick(0.01, 0.04), has_logins=self._chance(0.5)),),
             can_redirect=self._chance(0.75),
             age=2,
+            seed=self._seed,
+        )
+
+
+class FarHerd(Dice):
+    """A small image on fast links, so that the round trips to a hosted registry set the pace."""
+
+    ROUND_TRIPS = 0.02, 0.04, 0.08, 0.08, 0.16
+
+    def scenario(self):
+        node = replace(self._pick(Node(), Node(), Node(down=200), LOSSY), **self._containerd())
+        shape, herd = self._pick(*SHAPES.values()), range(self._pick(2, 3, 4, 4))
+        return rollouts(
+            *self._pick([], [[0]], [[0], [1]]),
+            herd,
+            node=node,
+            sizes=_scaled(shape, self._pick(8, 16, 30) * MB / sum(shape)),
+            round_trip=self._pick(*self.ROUND_TRIPS),
             seed=self._seed,
         )
 

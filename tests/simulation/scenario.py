@@ -51,6 +51,8 @@ class Node(_Value):
     """A limit on what this node receives from registries."""
     latency: float = 0.0001
     """Seconds from this node to the switch."""
+    loss: float = 0
+    """The share of this node's packets to other nodes that get lost. Its route to registries is clean."""
     zone: str = ""
     site: Site = Site("home")
     cpu: float | None = None
@@ -101,6 +103,16 @@ class Registry(_Value):
     has_html_root: bool = False
     """Whether `/v2/` is an empty page of type text/html, as on registry.k8s.io."""
     cache: Cache | None = None
+    is_hosted: bool = False
+    """Whether connections pay for TLS and slow start, and tokens and blobs come from two further hosts."""
+
+    @property
+    def token_host(self):
+        return f"auth.{self.host}" if self.is_hosted else self.host
+
+    @property
+    def blob_host(self):
+        return f"cdn.{self.host}" if self.is_hosted else self.host
 
 
 @value
