@@ -11,8 +11,8 @@ from typing import Final, NamedTuple
 
 from spegel_gossip.swarm.bandwidth import Bandwidth
 from spegel_gossip.swarm.contention import combined
-from spegel_gossip.swarm.history import LAP_SECONDS, History
-from spegel_gossip.swarm.schedule import SLACK, Rates, Schedule
+from spegel_gossip.swarm.history import LAP_BYTES, LAP_SECONDS, History
+from spegel_gossip.swarm.schedule import FACTOR, SLACK, Rates, Schedule
 from spegel_gossip.swarm.state import Lease
 from spegel_gossip.swarm.transitions import Reason
 from spegel_gossip.swarm.workload import Workload
@@ -47,6 +47,9 @@ class Conditions(NamedTuple):
     busy_node_multiplier: float
     """How much busy CPUs slow the whole node, containerd included. The delay is divided by this."""
 
+    registry_distance: float
+    """The round-trip time to the pull's registry in seconds, or 0 if no probe has connected."""
+
 
 class Meter:
     """A mean over time."""
@@ -67,18 +70,22 @@ class Estimate:
         self._history, self._bandwidth = history, bandwidth
         self.schedule = Schedule()
         self.ceiling = 0
-        """The most that the registry has given a node that tried it beside a lease holder, and lost; or 0.
+        """The best rate of a trial or timed probe that has lost against a lease holder, or 0.
 
-        Two nodes have then found the registry slow. It stands in for a measurement during this pull.
+        Two nodes have then found the registry slow, so this pull uses the rate in place of a measurement.
         """
 
         self.slot_rate = 0.0
-        """The rate of a trial that has measured the registry and won. Every slot may get as much."""
+        """The rate of a trial that has measured the registry and won. Each slot may reach that rate."""
 
         self._own_limit = math.inf
-        """The best rate of a slow node, if no registry has given it more either."""
+        """This node's best rate, if the node is slow and its downloads from registries were slow too."""
 
         self._longest_pause = 0.0
+        self._registry_distance = 0.0
+        self._waited_for_leases = 0.0
+        """The seconds for which the pull has waited for blobs that other nodes were still downloading."""
+
         self._share = Meter()
         """The pull's share of the node's downloads, and so of the registry's rate."""
 
@@ -91,13 +98,19 @@ class Estimate:
         waits_for_peers = reading and not any(fetch.is_blocked for fetch in workload.fetches)
         # A lagging mirror also keeps requests waiting that it has not read yet.
         waits_for_mirror = node.is_mirror_lagging and (reading or not node.leases)
+        rates = self.rates(now)
+        if waits_for_peers and self._is_trailing():  # Small blobs that finish meanwhile make up no time.
+            rates = rates._replace(latency=0.0)
         self.schedule.advance(
             seconds if waits_for_peers or waits_for_mirror else 0.0,
-            self.rates(now),
+            rates,
             requests=max(1, min(workload.slots, len(reading) + len(node.leases))),
             in_transit=sum(fetch.in_transit for fetch in reading),
             multiplier=combined(node.busy_node_multiplier, (fetch.origin_multiplier for fetch in reading)),
         )
+        self._registry_distance = node.registry_distance
+        if waits_for_peers and not all(fetch.holders for fetch in reading):
+            self._waited_for_leases += seconds
         if self._is_paused(now):
             self._longest_pause = max(self._longest_pause, self.schedule.stalled_for)
 
@@ -111,8 +124,8 @@ class Estimate:
     def rates(self, now: float) -> Rates:
         """Return the rates that the pull would get with no mirror.
 
-        A steady flow from complete copies should fill the node's link, so the registry gets the benefit of
-        the doubt. A pause or a lease holder's pace says nothing against the peers.
+        A steady flow from complete copies should fill the node's link, so it is compared with the optimistic
+        rates of `History.possible`. A pause, or a wait for a lease holder, does not show that peers are slow.
         """
         fetches = self._workload.fetches
         has_holders = fetches and all(fetch.holders for fetch in fetches)
@@ -128,8 +141,16 @@ class Estimate:
             total = min(total, self._own_limit)
         return Rates(total * (self._share.mean() or 1.0), per_blob, min(latency, PATIENCE))
 
+    def _is_trailing(self) -> bool:
+        """Return whether bytes arrive steadily, although a source has far more of some layer to send.
+
+        The links to the peers then set the pull's pace, and the registry's round trips do not.
+        """
+        layers = (fetch for fetch in self._workload.reading() if fetch.remaining >= LAP_BYTES)
+        return self.schedule.steady_for >= LAP_SECONDS and any(fetch.sources_ahead() for fetch in layers)
+
     def _is_own_bottleneck(self) -> bool:
-        """Return whether the node is still as slow as it remembers. A single source may be slow itself."""
+        """Return whether this slow node lags behind several sources. A single source may be slow itself."""
         if not self.is_node_slow:
             return False
         layers = (fetch for fetch in self._workload.reading() if not fetch.is_small)
@@ -140,11 +161,17 @@ class Estimate:
 
         If only single downloads were measured, the registry might give that rate to every slot at once, and
         the bound must hold in that case too.
+
+        At a far registry, the probe, the login and slow start take about as long as the round trips of a
+        whole pull, so a pull that steadily trails its sources reserves that time. A pull that waits for a
+        lease holder does not, because the lease holder is already making those round trips.
         """
         rates = self.rates(now)
         if not (self.slot_rate or self._history.is_total_known(self._registry, now)):
             rates = rates._replace(total=rates.total * self._workload.slots)
-        return self.schedule.spare(self._workload.work(), rates)
+        work = self._workload.work()
+        startup = work.round_trips * rates.latency if self._is_trailing() else 0.0
+        return self.schedule.spare(work, rates, startup=startup)
 
     def can_wait(self, now: float) -> bool:
         """Return whether the pull can afford a pause of its peers, and still switch to the registry."""
@@ -168,11 +195,20 @@ class Estimate:
             return Reason.LATE
         if self._history.is_measured(self._registry, now):
             return None
-        if not schedule.may_be_late(self._workload.work(), excused=min(self._longest_pause, SLACK)):
+        if not schedule.may_be_late(self._workload.work(), excused=self._excused()):
             return None
         if self._bandwidth.is_behind_slow_link(reading, now):
             return Reason.LATE
         return None if is_measured else Reason.UNMEASURED
+
+    def _excused(self) -> float:
+        """Return the seconds of waiting that give no reason to try an unmeasured registry.
+
+        These are up to `SLACK` of a pause, and the wait for lease holders that the registry's distance
+        explains. Like any time that the pull would take with no mirror, the distance counts `FACTOR` times.
+        """
+        unavoidable = self._workload.work().least_seconds(self._registry_distance)
+        return min(self._longest_pause, SLACK) + min(self._waited_for_leases, FACTOR * unavoidable)
 
     def _slowest_write(self, now: float) -> float:
         """Return for how long healthy peers may send nothing, or 0 if no rate is known."""
@@ -182,6 +218,6 @@ class Estimate:
     def _is_paused(self, now: float) -> bool:
         """Return whether the peers are silent for longer than the known rate explains.
 
-        That gives no reason to suspect that the registry is faster than its one measurement.
+        Such a pause does not suggest that the registry is faster than its only measurement.
         """
         return self.schedule.stalled_for > 0 and 0 < self._slowest_write(now) <= self.schedule.stalled_for

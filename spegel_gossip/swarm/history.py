@@ -1,7 +1,8 @@
-"""Measures registries, and remembers the best rates that they have given this node and others.
+"""Measures registries, and remembers the best download rates of this node and of other nodes.
 
 The best rate counts, as in BBR, because a measurement is a lower bound: a slow node, a queue or a slow spell
-all lower it. Nodes merge their tables whenever they talk about a pull. Ages travel instead of times.
+all lower it. For the same reason, the shortest latency counts. Nodes merge their tables whenever they
+exchange a pull's report. Messages carry ages instead of times, because the nodes' clocks may differ.
 """
 
 from __future__ import annotations
@@ -19,13 +20,13 @@ from spegel_gossip.swarm.schedule import Rates
 from spegel_gossip.util.bounded import BoundedTable
 
 HISTORY_TTL: Final = 86_400.0
-"""Seconds for which a measurement is valid. After half that time, a lower one by its node may replace it."""
+"""Seconds for which a measurement is valid. After half that time, its node may record a lower rate."""
 
 COMPARISON_TTL: Final = 30 * 86_400.0
 """Seconds for which a rate can still show that this node is slow. A small cluster may pull once a week."""
 
 SLOW_SHARE: Final = 0.5
-"""A node is slow if its best rate is under this share of what the registry has given another member."""
+"""A node is slow if its best rate is under this share of another member's rate from the registry."""
 
 CAP_TTL: Final = 3_600.0
 """Seconds for which a node assumes that its own link or disk is the limit."""
@@ -57,7 +58,7 @@ class Stopwatch:
         """`total` counts the bytes that all of this node's leases have written."""
         self._waited, self._lap_began = waited, (now, offset, total)
         self.rates: Rates | None = None
-        """The result of the latest lap."""
+        """The result of the latest lap. Its latency includes slow start, so `Pulls.ingested` caps it."""
 
     def lap(self, now: float, *, offset: int, total: int, is_done: bool) -> Rates | None:
         """Return the rates of the lap that this write ends, if any. A short download is one lap."""
@@ -86,10 +87,10 @@ class Slowness(NamedTuple):
     own_rate: float
     other_rate: float
     has_tried_registry: bool
-    """If not, `own_rate` may only be that of slow peers."""
+    """Whether this node has timed a registry. If not, slow peers may be the cause of a low `own_rate`."""
 
     def delay_for(self, size: int) -> float:
-        """Return how much longer this node takes for some bytes than the other."""
+        """Return how much longer this node takes for `size` bytes than the faster node."""
         return size / self.own_rate - size / self.other_rate
 
     def __str__(self) -> str:
@@ -106,7 +107,7 @@ class History:
         on_changed: Callable[[], None] = lambda: None,
         is_member: Callable[[int], bool] = lambda _node: True,
     ) -> None:
-        """`own` is the hash of this node's name, and `is_member` takes that of another."""
+        """`own` is the hash of this node's name, and `is_member` takes the hash of another name."""
         self._is_member = is_member
         self._own, self._on_changed = own, on_changed
         self._tables: BoundedTable[str, dict[int, tuple[float, Measurement]]] = BoundedTable(MAX_REGISTRIES)
@@ -119,7 +120,7 @@ class History:
         self.capacity = max(self.capacity, rate)
 
     def took_in(self, rate: float, now: float) -> None:
-        """Record a rate of the `IntakeMeter`. As with a measurement, a lower one replaces only an old one."""
+        """Record a rate of the `IntakeMeter`. A lower rate replaces the best rate only once that is old."""
         best = self.intake
         if best is None or rate > best.rate or now > best.measured_at + HISTORY_TTL / 2:
             self.intake = Intake(rate, now)
@@ -137,6 +138,14 @@ class History:
         self.merge(
             registry, [Measurement(self._own, 0, total, per_blob, latency_ms, total, solo, shared)], now
         )
+
+    def responded(self, registry: str, seconds: float, now: float) -> None:
+        """Cap the latency in each of a registry's measurements, because a blob has arrived this quickly.
+
+        That also corrects the measurements of releases up to 0.13.0, which include TCP's slow start.
+        """
+        latency_ms = math.ceil(seconds * 1000)
+        self.merge(registry, [replace(one, latency_ms=latency_ms) for one in self.of(registry, now)], now)
 
     def merge(self, registry: str, measurements: Iterable[Measurement], now: float) -> None:
         before = self._tables.get(registry, {})
@@ -185,7 +194,10 @@ class History:
         return bool(known) and (best := _best_of_all(known)).shared_rate >= TELLING_SHARE * best.rate
 
     def expected(self, registry: str, now: float) -> Rates:
-        """Return what this node can expect of a registry. Unknown rates are infinite."""
+        """Return what this node can expect of a registry. Unknown rates are infinite.
+
+        If only concurrent downloads were timed, a single download is assumed to reach their total rate.
+        """
         if not (known := self._known(registry, now)):
             return Rates()
         best = _best_of_all(known)
@@ -194,7 +206,10 @@ class History:
         return Rates(total, per_blob, best.latency_ms / 1000)
 
     def possible(self, registry: str, now: float) -> Rates:
-        """Return optimistic rates for a registry, which may be unmeasured or have been slow when measured."""
+        """Return optimistic rates for a registry, which may be unmeasured or have been slow when measured.
+
+        The registry is assumed to reach this node's `capacity`, up to `MAX_RECOVERY` times its measured rate.
+        """
         rates = self.expected(registry, now)
         if not self.capacity or now < self._capped_until:
             return rates
@@ -206,7 +221,7 @@ class History:
     def slowness(self, registry: str, now: float) -> Slowness | None:
         """Return the evidence that this node is much slower than another member, if there is any.
 
-        If no node has measured this registry, the other registries stand in for it.
+        If no node has measured this registry, the rates of the other registries are compared instead.
         """
         if self.intake is None or now >= self.intake.measured_at + COMPARISON_TTL:
             return None

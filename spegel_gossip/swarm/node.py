@@ -47,7 +47,7 @@ _DONE: Final = (NodeRole.COMMITTING, NodeRole.HOLDING)
 
 
 class SwarmNode(Reading):
-    """Coordinates this node's downloads, and those of the blobs that it owns on the ring.
+    """Coordinates this node's downloads, and all nodes' downloads of the blobs that it owns on the ring.
 
     After each call, the driver sends `outbox`, acts on the requests in `changed`, and starts the work in
     `region.searches` and `pulls.checks`. Before each tick, it updates `contention`. The same goes for calls
@@ -112,6 +112,7 @@ class SwarmNode(Reading):
             history,
             choose_owner=lambda key, now: OwnerChoice(self._owners_of(key, now)),
             was_silent=self._was_silent,
+            registry_distance=registry_distance,
             send=self._send,
             take_lease=self._start_trial,
             on_decision=on_decision,
@@ -157,7 +158,7 @@ class SwarmNode(Reading):
         avoid: Iterable[str] = (),
         upcoming: Mapping[Digest, int] | None = None,
     ) -> Fetch:
-        """Start a request for a blob that has no other. The caller must `end` it.
+        """Start a request for a blob that has no open request. The caller must `end` it.
 
         `avoid` names the members that may have sent the blob corrupt. `upcoming` has the sizes of other
         layers that the pull needs.
@@ -364,7 +365,7 @@ class SwarmNode(Reading):
             multiplier_percent=100 if lease is None else round(100 * self.contention.multiplier),
             gives_way=fetch.gives_way,
         )
-        # Every owner hears of a lease, so that the next one does not grant another. Its commit is advertised.
+        # Every owner hears of a lease, so that the next owner grants no second lease. Commits are advertised.
         # A second lease for a small layer costs less than these reports. Manifests count against quotas.
         is_costly = fetch.is_manifest or not fetch.is_small
         is_for_all = lease is not None and is_costly and role is not NodeRole.HOLDING and self._reports
@@ -498,7 +499,7 @@ class SwarmNode(Reading):
             lease.has_declined = True
 
     def _report_ingests(self, now: float) -> None:
-        """Report the downloads that containerd continues without a request, and forget stale ones."""
+        """Report the downloads that containerd continues without a request, and forget stale downloads."""
         is_fresh = now < self._progress_at + FORGET_TIMEOUT
         for lease in self.leases():
             if is_fresh:

@@ -30,10 +30,10 @@ WIN_RATIO: Final = 2.0
 """How many times faster than the peers a trial must be."""
 
 TRIAL_GRACE: Final = 3.0
-"""Seconds by which a write of a trial may take longer than one from the peers."""
+"""Seconds by which a write of a trial may take longer than a write of the peers' bytes."""
 
 RETRY_BACKOFF: Final = 2.0
-"""After a lost trial, a pull's age must grow by this factor before the next."""
+"""After a lost trial, a pull's age must grow by this factor before its next trial."""
 
 CHEAP_BYTES: Final = 16 << 20
 CHEAP_SHARE: Final = 0.1
@@ -50,7 +50,7 @@ class Trial(NamedTuple):
 
 @dataclass(slots=True)
 class Tally:
-    """A pull's trials so far. Reports carry totals, so that a lost or repeated one does no harm."""
+    """A pull's trials so far. Reports carry totals, so that a lost or repeated report does no harm."""
 
     requests: int = 0
     """How often the pull has begun to ask for a turn. A grant is valid only for the latest request."""
@@ -62,13 +62,13 @@ class Tally:
     """
 
     spent: int = 0
-    """The bytes of all trials, which count against the cost of finding out a rate."""
+    """The bytes of all trials, which count against the budget for measuring a registry."""
 
     lost: int = 0
-    """The bytes of the lost trials, which count against the herd's ration."""
+    """The bytes of the lost trials, which `Pull._would_lose` limits for the whole herd."""
 
     ceiling: int = 0
-    """The best rate of those that lost to a lease holder. See `Estimate.ceiling`."""
+    """The best rate of the trials and probes that lost to a lease holder. See `Estimate.ceiling`."""
 
 
 class Pull:
@@ -101,7 +101,10 @@ class Pull:
 
         self.trial: Trial | None = None
         self.slow_holders: frozenset[str] = frozenset()
-        """The holders that were slower than a trial. Emptied once the pull has no time to try others."""
+        """The holders that were slower than a trial. The pull still reads from other holders.
+
+        The set is emptied once the pull has no time to try other holders, or has left `SOURCES` slow holders.
+        """
 
         self._started_at = self._retry_at = now
         self._peers = Meter()
@@ -160,7 +163,7 @@ class Pull:
     def probed(
         self, now: float, take_lease: Callable[[Fetch, float], Lease], *, is_serving: bool, rate: float
     ) -> None:
-        """Record a probe of the registry. `rate` is the most that a download would get, or infinity."""
+        """Record a probe of the registry. `rate` is an upper bound on a download's rate, or infinity."""
         if self.fallback is Fallback.LAST_RESORT and is_serving:
             self.fallback = Fallback.WHEN_STALLED
         if self.state is not State.PROBING:
@@ -229,7 +232,7 @@ class Pull:
         return not self.slow_holders or (fetch.has_deal and self.slow_holders.issuperset(fetch.holders))
 
     def should_time_probe(self, fetch: Fetch) -> bool:
-        """Return whether a trial may only compete for one link: a lease holder's, or a slow node's own."""
+        """Return whether a trial might only compete with a lease holder, or for this slow node's link."""
         return fetch.remaining >= STEP_BYTES and (self._estimate.is_node_slow or not fetch.holders)
 
     def has_failed(self, source: str) -> bool:
@@ -289,7 +292,10 @@ class Pull:
         return 1 if self.trial else 0
 
     def _would_lose(self, now: float) -> bool:
-        """Return whether the pull's last trial or the herd's trials speak against another."""
+        """Return whether this pull has lost a trial lately, or the herd's lost trials have cost a whole copy.
+
+        Only a stall then starts another trial.
+        """
         return now < self._retry_at or self._turn.lost > sum(self.workload.sizes.values())
 
     def _choose_trial(self, cause: Reason) -> Fetch | None:
@@ -316,6 +322,11 @@ class Pull:
         return self._beats_peers(probe_rate, sum(one.in_transit for one in self.workload.reading()))
 
     def _judge_trial(self, now: float) -> None:
+        """End the trial once it has won or lost.
+
+        A trial that only measures the registry may win by taking the peers' share of a link. So its pull
+        stays with the peers, unless it would be late against that rate in each of containerd's slots.
+        """
         if self.trial is None:
             return
         lease, in_transit, holders = self.trial
@@ -327,7 +338,7 @@ class Pull:
         is_measuring = self._cause is Reason.UNMEASURED
         if is_measuring and not is_over:
             return
-        if self._beats_peers(lease.rate, in_transit):
+        if self._beats_peers(self._trial_rate(lease, now), in_transit):
             self._estimate.slot_rate = lease.rate if is_measuring and lease.rates else 0.0
             can_wait = is_measuring and self._estimate.is_measured(now) and self._can_wait(now)
             self._move(Reason.MEASURED if can_wait else Reason.TRIAL_WON, now)
@@ -339,6 +350,18 @@ class Pull:
                 self._history.cap(now)
             self._move(Reason.TRIAL_LOST, now)
 
+    def _trial_rate(self, lease: Lease, now: float) -> float:
+        """Return the rate that a trial promises for the pull's largest remaining blob.
+
+        A small trial at a far registry spends most of its time on the login and on slow start. So once a
+        lap is timed, the lap's rate and the registry's usual latency count, if they give a higher rate.
+        """
+        if lease.rates is None:
+            return lease.rate
+        size = max(lease.fetch.remaining, *self.workload.work().remaining)
+        seconds = self._estimate.rates(now).latency + size / lease.rates.per_blob
+        return max(lease.rate, size / seconds)
+
     def _beats_peers(self, rate: float, in_transit: int) -> bool:
         return rate > WIN_RATIO * self._peers.mean(plus=in_transit)
 
@@ -347,7 +370,7 @@ class Pull:
         if self._estimate.is_node_slow:  # Its rate says nothing about the registry.
             ceiling = 0.0
         self._estimate.ceiling = max(self._estimate.ceiling, math.ceil(ceiling))
-        if not self._holds_leases:  # or this node's own route may be what the others are waiting for
+        if not self._holds_leases:  # Otherwise this node's own route may be what delays the herd.
             self._tally.ceiling = max(self._tally.ceiling, math.ceil(ceiling))
         self._estimate.slot_rate = 0.0
         self._back_off(now)
@@ -361,6 +384,7 @@ class Pull:
         requests = max(1, len(self.workload.reading()) + self._trial_leases)
         expected = self._estimate.rates(now).for_requests(requests) / requests
         fetch = self.trial.lease.fetch if self.trial else self.wanted
+        ended = None if target is State.TRYING else self.trial
         decision = Decision(
             reason,
             self._cause,
@@ -368,7 +392,7 @@ class Pull:
             fetch.digest if fetch else self.workload.latest,
             peer_rate=self._peers.mean(),
             expected_rate=expected if expected < math.inf else None,
-            trial_rate=self.trial.lease.rate if self.trial and target is not State.TRYING else None,
+            trial_rate=self._trial_rate(ended.lease, now) if ended else None,
         )
         self.state = target
         self.slow_holders = self.trial.holders if self.trial and reason is Reason.TRIAL_WON else frozenset()

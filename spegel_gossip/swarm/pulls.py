@@ -53,6 +53,9 @@ class _Entry:
     active_at: float
     has_news: bool = False
     was_probed: bool = False
+    shortest_wait: float = math.inf
+    """The fewest seconds from a lease to its first write. Manifests skip the CDN, so they do not count."""
+
     is_in_herd: bool = False
     """Whether an owner has asked for a pause, which shows that very many nodes are pulling."""
 
@@ -60,8 +63,8 @@ class _Entry:
     def awaits_busy_owner(self) -> bool:
         """Whether the pull waits only for first deals, in a large herd.
 
-        It then neither falls behind nor starts a trial, or the whole herd would leave for the registry.
-        `OwnerChoice` bounds the wait.
+        Such a pull neither falls behind nor starts a trial, because the whole herd would otherwise switch
+        to the registry. `OwnerChoice` bounds the wait.
         """
         fetches = self.pull.workload.fetches
         return self.is_in_herd and bool(fetches) and not any(fetch.has_deal for fetch in fetches)
@@ -80,6 +83,7 @@ class Pulls:
         *,
         choose_owner: Callable[[PackedKey, float], OwnerChoice],
         was_silent: Callable[[str, float], bool],
+        registry_distance: Callable[[str], float],
         send: Callable[[str, PullReport, float], None],
         take_lease: Callable[[Fetch, float], Lease],
         on_decision: Callable[[Decision], None],
@@ -87,6 +91,7 @@ class Pulls:
         self._name, self._ids, self._was_silent = name, ids, was_silent
         self._choose_owner, self._send, self._take_lease = choose_owner, send, take_lease
         self._pacer, self._contention, self._on_decision = pacer, contention, on_decision
+        self._registry_distance = registry_distance
         self.history = history
         self.bandwidth = Bandwidth()
         self.active: dict[int, _Entry] = {}
@@ -123,7 +128,7 @@ class Pulls:
         return self.active[fetch.pull_id].pull
 
     def join(self, upstream: Upstream, now: float, *, is_manifest: bool) -> Pull:
-        """Return the pull to which a new request belongs. A manifest after other blobs starts a new one."""
+        """Return the pull to which a new request belongs. A manifest after other blobs starts a new pull."""
         pull = self._latest.get(upstream)
         if pull is None or (is_manifest and pull.workload.has_blobs):
             if not self.active:
@@ -171,10 +176,17 @@ class Pulls:
         self._ingested += count
         self._intake.arrived(count)
         self.written(count, now)
+        is_first_write = lease.stopwatch is None
         rates = lease.written(offset, now, total=self._ingested)
         if entry := self.active.get(lease.fetch.pull_id):
-            if rates and (registry := entry.pull.upstream.registry):
-                self.history.measured(registry, rates, now)
+            registry = entry.pull.upstream.registry
+            if is_first_write and not lease.fetch.is_manifest:
+                entry.shortest_wait = min(entry.shortest_wait, now - lease.queued_at)
+                self.history.responded(registry, entry.shortest_wait, now)
+            if rates and registry:
+                # The lap's latency is only an estimate, but no response takes less than a round trip.
+                latency = min(entry.shortest_wait, max(rates.latency, self._registry_distance(registry)))
+                self.history.measured(registry, rates._replace(latency=latency), now)
             entry.pull.ingested(lease, count, now)
 
     def lease_failed(self, lease: Lease, now: float) -> None:
@@ -195,7 +207,7 @@ class Pulls:
             self.checks.append(BlobProbe(entry.pull, fetch.digest))
 
     def checked(self, pull: Pull, now: float, *, is_serving: bool, rate: float = math.inf) -> None:
-        """Record a probe's result. A timed one has a `rate`, which this node's busy CPUs may have lowered."""
+        """Record a probe's result. This node's busy CPUs may have lowered the `rate` of a timed probe."""
         pull.probed(now, self._take_lease, is_serving=is_serving, rate=rate * self._contention.multiplier)
 
     # Messages and time.
@@ -243,7 +255,7 @@ class Pulls:
         self._ticked_at = now
 
     def tick(self, now: float, leases: list[Lease]) -> None:
-        """Advance each pull. `leases` are this node's unfinished ones."""
+        """Advance each pull. `leases` lists this node's unfinished leases."""
         seconds, self._ticked_at = now - self._ticked_at, now
         self._lag = min(SLACK, max(-SLACK, self._lag + seconds - LAGGING_INTERVAL))
         entries = {entry.pull: entry for entry in self.active.values()}
@@ -264,6 +276,7 @@ class Pulls:
                     self.is_stopping,
                     self.is_mirror_lagging,
                     self._contention.multiplier,
+                    self._registry_distance(pull.upstream.registry),
                 )
                 pull.tick(now, 0.0 if entry.awaits_busy_owner else seconds, node)
             if pull.state is State.READING:

@@ -12,6 +12,7 @@ from collections.abc import Collection
 from typing import Final, NamedTuple
 
 from spegel_gossip.swarm.pieces import MIN_PIECE
+from spegel_gossip.util.slow_start import slow_start_round_trips
 
 FACTOR: Final = 2.0
 BOUND: Final = 3.0
@@ -27,7 +28,7 @@ SLIP_TIMEOUT: Final = SLACK / 2
 """Seconds that a pull may lose before it looks for better peers."""
 
 CATCH_UP_INTERVAL: Final = 1.0
-"""Seconds that the other late pulls wait after a trial, because its node may become a faster source."""
+"""Seconds that other late pulls wait after a trial, because the trial's node may become a faster source."""
 
 MIN_PROGRESS: Final = MIN_PIECE // 2
 """The bytes that end a stall."""
@@ -58,6 +59,10 @@ class Work(NamedTuple):
 
     round_trips: int
     slots: int
+
+    def least_seconds(self, distance: float) -> float:
+        """Return the time that a registry of unlimited bandwidth would need, given its round-trip time."""
+        return distance * (self.round_trips + slow_start_round_trips(max(self.sizes, default=0)))
 
 
 class Schedule:
@@ -94,9 +99,10 @@ class Schedule:
     ) -> None:
         """Charge the `seconds` for which the pull has waited for its peers since the last call.
 
-        Bytes that arrived without such a wait are charged what they would have taken with no mirror, as soon
-        as that is known. The deadline counts them too. `in_transit` is the bytes by which healthy peers can
-        trail the registry. `multiplier` stretches the deadline, but no stall, which containerd times too.
+        Bytes that arrived without such a wait are charged what they would have taken with no mirror, because
+        the deadline includes time for those bytes too. `in_transit` is the bytes by which healthy peers can
+        trail the registry. `multiplier` stretches the deadline. It does not stretch the limit for a stall,
+        because containerd's own timeout is fixed.
         """
         rate = rates.for_requests(requests)
         worth = self._received / rate + self._completed * rates.latency / requests
@@ -117,17 +123,20 @@ class Schedule:
         self.behind = min(SLACK, behind if rate < math.inf else self.stalled_for / multiplier)
 
     def forgive(self) -> None:
-        """Give a new source time to deliver. The deadline stays."""
+        """Give a new source time to deliver. The deadline does not move."""
         self.behind = min(self.behind, SLACK - CATCH_UP_INTERVAL)
 
     @property
     def is_slipping(self) -> bool:
         return max(self.behind, self.stalled_for) >= SLIP_TIMEOUT
 
-    def spare(self, work: Work, rates: Rates, *, reserve: float = RESERVE) -> float:
-        """Return the seconds for which the pull can still wait without a byte."""
+    def spare(self, work: Work, rates: Rates, *, reserve: float = RESERVE, startup: float = 0.0) -> float:
+        """Return the seconds for which the pull can still wait without a byte.
+
+        `startup` is the seconds that the remaining downloads would need to get going at the registry.
+        """
         download = rates.seconds_for(work.sizes, work.slots) + work.round_trips * rates.latency
-        rest = rates.seconds_for(work.remaining, work.slots)
+        rest = startup + rates.seconds_for(work.remaining, work.slots)
         return FACTOR * download + SLACK - self.waited - rest * (1 + reserve)
 
     def is_late(self, spare: float) -> bool:
