@@ -1,10 +1,11 @@
 """The swarm: the registry sends a blob once, and the nodes exchange it as it arrives.
 
 This package does no I/O. `transfer/` drives it on a node, and the tests drive it in a simulator. The rules
-and their reasons are in docs/internals/swarm.md.
+and their reasons are in docs/internals/swarm.md and late-pulls.md.
 
 Terms used in this package:
 
+    herd         the nodes that pull one image at the same time
     reader       a node that downloads a blob from peers; its *sources* are those peers
     lease        an owner's permission for one node to download a blob from the registry
     entry point  a node through which a blob enters a zone, such as a holder or the lease holder
@@ -23,7 +24,7 @@ On every node:
 
 On a node that downloads a blob:
 
-    state       requests and leases, and `owner_choice`, the owner that each asks
+    state       requests and leases, and `owner_choice`, which owner a request reports to
     reading     what every reader does: it asks the owner, and moves pieces
     follower    the downloads that no pull is waiting for
     regions     which owners and holders are near enough to use
@@ -33,9 +34,9 @@ On a node that downloads a blob:
     pull        one pull's state machine, and `transitions`, its table
     estimate    how long a pull can still wait, and `schedule`, the arithmetic of its deadline
     workload    the blobs that a pull needs
-    bandwidth   how fast this node's link is, and each source's
-    history     the rates that registries have given the cluster, and this node's own, which `intake` measures
-    giving_way  how long a slow node leaves its leases to faster ones
+    bandwidth   how fast this node's link is, and how fast each source's link is
+    history     the measured rates of registries, and this node's own rate, which `intake` measures
+    giving_way  how long a slow node leaves its leases to faster nodes
 
 On a ring owner:
 

@@ -1,6 +1,6 @@
-"""What a node knows about the speed of links: its own, and those of its sources.
+"""What a node knows about the speed of links: its own link, and the links of its sources.
 
-A source sends only pieces that it has already, so a run shows the link's rate and not the registry's.
+A source sends only pieces that it has already, so a run shows the link's rate and not the registry's rate.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from spegel_gossip.swarm.state import Fetch
 from spegel_gossip.util.bounded import BoundedTable
 
 SLOW_RATIO: Final = 3.0
-"""A node is slow for a peer that is this many times faster. A long pull would be late behind it."""
+"""A link is slow if another link is this many times faster. A long pull over the slow link would be late."""
 
 MIN_RUNS: Final = 3
 MAX_RUNS: Final = 8
@@ -60,7 +60,7 @@ class Bandwidth:
     def slow_rate(self, names: Collection[str], now: float) -> float | None:
         """Return the usual rate of the fastest of some sources, if other links are far faster.
 
-        They must be so both usually and at their best, because a run's rate depends on what shares the link.
+        Both their usual and their best rates must be higher, because other traffic can slow any one run.
         """
         sources = [self._source(name, now) for name in names]
         if not (sources and all(source.usual for source in sources)):
@@ -73,6 +73,8 @@ class Bandwidth:
         """Return whether an entry point's own link holds a pull far below the rate of this node's link.
 
         Behind a slow registry, an entry point sends its pieces as fast as any peer, and is idle in between.
+        So the entry point's uplink must be nearly full, and at most half as fast as this node's link. The
+        pull must also be so slow that it would be late if the registry could fill this node's link.
         """
         # An entry point has about as many readers as a reader has sources.
         uplinks = [rate * len(one.sources) for one in reading if (rate := self.slow_rate(one.origins, now))]

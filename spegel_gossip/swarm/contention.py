@@ -1,11 +1,11 @@
 """A node that is slow itself must not blame its peers: the swarm's version of Lifeguard's local health.
 
-On a node whose CPUs are busy, the mirror spends most of its time waiting for one. containerd waits too, so a
-pull would be slow with no mirror as well. The multiplier stretches the pull's deadline and the timeouts for
+On a node whose CPUs are busy, the mirror spends most of its time waiting for a CPU. containerd waits too, so
+a pull would be slow with no mirror as well. The multiplier stretches the pull's deadline and the timeouts for
 peers, so that this time does not count.
 
-A CPU limit holds back only the mirror, while containerd runs freely. The time that it takes does count,
-and `Pulls.is_mirror_lagging` notices it.
+A CPU limit holds back only the mirror, while containerd runs freely. Throttled time therefore does count,
+and `Pulls.is_mirror_lagging` notices the delay.
 """
 
 from __future__ import annotations
@@ -25,22 +25,22 @@ class CpuDelay(NamedTuple):
     """The seconds that the mirror has lost so far."""
 
     waiting: float
-    """Its event loop could have run, but had no CPU."""
+    """The event loop could have run, but had no CPU."""
 
     throttled: float
-    """It had used up its CPU limit, or may have. Depending on the kernel, `waiting` includes this time."""
+    """The mirror had, or may have, used up its CPU limit. On some kernels, `waiting` includes this time."""
 
 
 class Contention:
     def __init__(self) -> None:
         self.multiplier = 1.0
-        """How many seconds pass for each one that the mirror does not spend waiting for a busy CPU."""
+        """How many seconds pass for each second that the mirror does not spend waiting for a busy CPU."""
 
         self._latest: tuple[float, CpuDelay] | None = None
         self._elapsed = self._lost = 0.0
 
     def update(self, delay: CpuDelay | None, now: float) -> None:
-        """Record a reading. None means that there is none, and resets the multiplier."""
+        """Record a reading. None means that no reading is available, and resets the multiplier."""
         latest, self._latest = self._latest, None if delay is None else (now, delay)
         if delay is None or latest is None:
             self.multiplier, self._elapsed, self._lost = 1.0, 0.0, 0.0
@@ -56,7 +56,8 @@ class Contention:
 def combined(own: float, lease_holders: Iterable[float]) -> float:
     """Return the multiplier of a reader's deadline.
 
-    Bytes move only while neither end waits for a CPU, so the multipliers compound. A lease holder's counts
-    only up to the reader's own, because a reader that is less busy would do better at the registry.
+    Bytes move only while neither end waits for a CPU, so the multipliers compound. The lease holder's
+    multiplier is capped at the reader's multiplier, because a less busy reader would be faster at the
+    registry.
     """
     return min(MAX_MULTIPLIER, own * min(own, max([1.0, *lease_holders])))

@@ -4,7 +4,7 @@ A *follower* reads pieces like any reader, even while the first node is still do
 them to other followers. No pull depends on it, so it may be slow, or stop at any time:
 
 - It never gets a lease. It waits for a source until its caller gives up.
-- An owner deals it to no pull until it has the whole blob.
+- No pull gets the follower as a source until the follower has the whole blob.
 - It gets no pieces while its own node is pulling, or while its source is sending to a pull. That wait is
   bounded, because a node may never be free of pulls.
 """
@@ -18,14 +18,14 @@ from typing import Final
 from spegel_gossip.interfaces.keys import pack_key
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.swarm.messages import MAX_NAMES, SILENCE_TIMEOUT, Deal, FollowerReport, NodeRole
-from spegel_gossip.swarm.pieces import MAX_GIVING_WAY_INTERVAL, MEMORY_BUDGET
+from spegel_gossip.swarm.pieces import MAX_FOLLOWER_WAIT, MEMORY_BUDGET
 from spegel_gossip.swarm.pulls import QUIET_AFTER
 from spegel_gossip.swarm.reading import Reading, Surroundings
 from spegel_gossip.swarm.state import Failure, Fetch
 from spegel_gossip.swim.names import name_hash
 
 FOLLOWER_MEMORY: Final = MEMORY_BUDGET // 2
-"""Bytes of pieces that a follower keeps in memory, besides those of the node's pulls."""
+"""Bytes of pieces that a follower keeps in memory, besides the pieces of the node's pulls."""
 
 
 class SwarmFollower(Reading):
@@ -40,7 +40,7 @@ class SwarmFollower(Reading):
     def begin(
         self, digest: Digest, now: float, *, size: int, position: int, can_serve: bool, avoid: Iterable[str]
     ) -> Fetch:
-        """Start a request for a blob that has no other. The caller must `end` it.
+        """Start a request for a blob that has no open request. The caller must `end` it.
 
         Blobs with a lower `position` go first. `avoid` names the members that may have sent the blob corrupt.
         """
@@ -87,7 +87,7 @@ class SwarmFollower(Reading):
             self._tell(fetch, NodeRole.GONE, now)
 
     def source_failed(self, fetch: Fetch, source: str, _failure: Failure, now: float) -> None:
-        """Even a missing blob may yet appear, so only the senders of a corrupt one are avoided for good."""
+        """A missing blob may yet appear, so only the senders of a corrupt blob are avoided for good."""
         if source not in fetch.failed and fetch.is_open:
             fetch.failed[source] = Failure.BROKEN
             self._set_sources(fetch, fetch.sources)
@@ -107,8 +107,8 @@ class SwarmFollower(Reading):
                 self._ask(fetch, now)
 
     def _may_take(self, fetch: Fetch, now: float) -> bool:
-        """Layers are unpacked in order, so a later one gets only the bandwidth that the earlier leave."""
-        if fetch.is_small or now >= self._written_at[fetch] + MAX_GIVING_WAY_INTERVAL:
+        """Layers are unpacked in order, so a layer gets only the bandwidth that earlier layers leave."""
+        if fetch.is_small or now >= self._written_at[fetch] + MAX_FOLLOWER_WAIT:
             return True
         earlier = (other.window for other in self.fetches.values() if other.slot < fetch.slot)
         return now >= self._pulled_at + QUIET_AFTER and not any(one and one.has_backlog for one in earlier)

@@ -1,7 +1,10 @@
-"""A slow node gives way: for a moment it takes no lease, so that a faster node can.
+"""A slow node gives way: for a moment it takes no lease, so that a faster node can take the lease.
 
-A node knows that it is slow from remembered rates, which may be stale. So they cost it a short wait at most,
-and never cause a download. `History.slowness` compares the rates.
+A node knows that it is slow from remembered rates, which may be stale. Those rates therefore cost at most a
+short wait, and never cause a download. `History.slowness` compares the rates.
+
+The node also waits before it becomes its zone's gateway. While other layers arrive, waiting costs nothing,
+so a layer may wait for `MAX_PATIENCE`. Small blobs, and pulls under `STEP_BYTES`, never wait.
 """
 
 from __future__ import annotations
@@ -16,10 +19,13 @@ from spegel_gossip.swarm.state import Fallback, Fetch, Upstream
 from spegel_gossip.swarm.workload import Workload
 
 IDLE_SHARE: Final = 1 / 8
-"""A pull idles for this share of the time that faster nodes would lose behind it. It may be the only pull."""
+"""A pull idles for this share of the time that faster nodes would lose behind this node.
+
+The share is small, because the wait is wasted if no other node pulls the image.
+"""
 
 MAX_IDLE: Final = 2.0
-"""The most seconds for which a pull idles. Even with a stale rate, it then keeps the time bound."""
+"""The most seconds for which a pull idles. Even with a stale rate, the pull keeps the time bound."""
 
 
 class GivingWay:

@@ -14,7 +14,7 @@ SPAN_BYTES_PER_SLOT: Final = 3 * STEP_BYTES
 class IntakeMeter:
     """Times spans of bytes that have both arrived and been written.
 
-    Either count alone has bursts: a slow disk lets a window fill, and a late piece releases a full one.
+    Either count alone has bursts: a slow disk lets a window fill, and a late piece releases a full window.
     """
 
     def __init__(self) -> None:
@@ -41,7 +41,7 @@ class IntakeMeter:
         return taken_in / seconds
 
     def tick(self, now: float, *, is_downloading: bool) -> None:
-        """Drop the span of an idle node, or begin one if bytes have arrived but none is written yet."""
+        """Drop the span of an idle node, or begin a span if bytes have arrived but are not written yet."""
         if not is_downloading:
             self._reset(None)
         elif self._arrived and self._began_at is None:

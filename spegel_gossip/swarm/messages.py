@@ -38,16 +38,16 @@ class NodeRole(IntEnum):
     """What a node is doing with a blob."""
 
     READING = 0
-    """It reads pieces from peers."""
+    """The node reads pieces from peers."""
 
     WAITING = 1
-    """It reads only a complete copy, because the blob is small."""
+    """The node reads only a complete copy, because the blob is small."""
 
     FETCHING = 2
-    """It has a lease: its containerd downloads the blob from the registry."""
+    """The node has a lease: its containerd downloads the blob from the registry."""
 
     COMMITTING = 3
-    """It has read every byte, and containerd is verifying the blob."""
+    """The node has read every byte, and containerd is verifying the blob."""
 
     HOLDING = 4
     GONE = 5
@@ -102,7 +102,7 @@ class Report(WireStruct, frozen=True, tag=40):
 
 
 class FollowerReport(Report, frozen=True, tag=45):
-    """A `follower`'s report. It has its own tag, so that no owner takes it for a pull's."""
+    """A `follower`'s report. It has its own tag, so that no owner mistakes it for a pull's report."""
 
 
 class Verdict(IntEnum):
@@ -126,7 +126,7 @@ class Deal(WireStruct, frozen=True, tag=41):
     """The entry points from which the sources get the blob. Empty if there are more than `mesh.SOURCES`."""
 
     holders: Names = ()
-    """Those of `sources` that have a complete copy."""
+    """The `sources` that have a complete copy."""
 
     is_queued: bool = False
     """Whether every entry point's lease is queued."""
@@ -141,7 +141,7 @@ class Deal(WireStruct, frozen=True, tag=41):
     """How long the reader should send no routine report. See `pacing`."""
 
     multiplier_percent: Unsigned = 100
-    """That of the entry point, if it is a lease holder."""
+    """The entry point's multiplier, if the entry point is a lease holder. See `contention`."""
 
 
 Rate = Annotated[int, Meta(ge=1)]
@@ -220,7 +220,7 @@ class Turn(WireStruct, frozen=True, tag=44):
 
     spent: Unsigned = 0
     lost: Unsigned = 0
-    """Sums of the reported fields: `spent` over the repository's pulls, and `lost` over the image's."""
+    """Sums of the reported fields: `spent` over the repository's pulls, and `lost` over the image's pulls."""
 
     sample: Sample | None = None
     request: Unsigned = 0

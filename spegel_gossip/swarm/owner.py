@@ -74,7 +74,7 @@ class Participant:
     """Until when the node was told not to report."""
 
     is_gateway: bool = False
-    """Whether the node reads from another zone on behalf of its own."""
+    """Whether the node reads from another zone on behalf of its own zone."""
 
     sources: tuple[int, ...] = ()
     earlier: tuple[int, float] = (0, math.inf)
@@ -95,8 +95,8 @@ class Participant:
     def has_expired(self, now: float, multiplier: float) -> bool:
         """Return whether the node has been silent for so long that the owner forgets it.
 
-        A lease holder that has confirmed its lease and can serve bytes gets longer, because its readers
-        decide how long they can wait.
+        A lease holder that has confirmed its lease and can serve bytes has a longer timeout, because its
+        readers decide how long they can wait.
         """
         has_readers = self.report.role is NodeRole.FETCHING and self.can_serve
         timeout = LEASE_TIMEOUT if has_readers else SILENCE_TIMEOUT
@@ -259,7 +259,7 @@ class Owner:
     def expire(self, now: float, multiplier: float) -> None:
         """Forget the downloads that are no longer reported, and the blobs that have none.
 
-        `multiplier` is that of `contention`.
+        `multiplier` stretches the timeouts on a busy node. See `contention`.
         """
         for rollout in list(self.rollouts.values()):
             for node in list(rollout.nodes.values()):
@@ -302,7 +302,7 @@ class Owner:
         return deal
 
     def _paced(self, deal: Deal, reader: Participant, now: float) -> Deal:
-        """Add the reader's pause to a deal. Others depend on an entry point, so it never pauses."""
+        """Add the reader's pause to a deal. An entry point never pauses, because other nodes depend on it."""
         if deal.verdict is not Verdict.READ or reader.is_entry_point:
             reader.paused_until = -math.inf
             return deal
@@ -322,7 +322,8 @@ class Owner:
     def _entry_point_for(self, rollout: Rollout, reader: Participant) -> Participant | None:
         """Return an entry point that the reader can use, in the nearest zone that has one.
 
-        A reader that cannot share a partial copy gains the cluster nothing by a lease, so it waits for any.
+        A reader that cannot share a partial copy waits for any entry point, because its own lease would
+        help no other node.
         """
         for zone in sorted(filter(reader.can_reach, rollout.entry_points), key=reader.zone.rank):
             usable = (
@@ -416,7 +417,7 @@ class Owner:
     def _is_in_charge(self, key: PackedKey, now: float) -> bool:
         """Return whether this node grants the blob's leases.
 
-        While the ring changes, the nodes disagree on the first owner, but agree on the former one.
+        While the ring changes, the nodes disagree on the first owner, but agree on the former owner.
         """
         directory = self._directory
         is_first = directory.live_owners(key)[:1] == (directory.name,)
@@ -521,9 +522,11 @@ class Owner:
 
 
 def _any_owner_may_deal(entry_point: Participant, reader: Participant) -> bool:
-    """A complete copy needs no lease. But a site's own owner leaves its gateway to the owner in charge.
+    """Return whether an owner that is not in charge of the blob may deal this entry point.
 
-    An owner that has chosen a zone's gateway keeps its other readers, or the next owner would choose another.
+    A complete copy needs no lease, so any owner may deal it. But an owner at the reader's site leaves the
+    choice of a gateway to the owner in charge. An owner that has chosen a zone's gateway also deals that
+    zone's other readers, because the next owner would choose a second gateway.
     """
     needs_gateway = reader.zone.distance == 0 < entry_point.zone.distance
     return entry_point.is_gateway or (entry_point.role is NodeRole.HOLDING and not needs_gateway)

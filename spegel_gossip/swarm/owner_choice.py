@@ -10,7 +10,7 @@ from spegel_gossip.swarm.messages import MAX_PAUSE, REPORT_INTERVAL
 from spegel_gossip.util.backoff import backoff
 
 RESEND_INTERVAL: Final = 0.15
-"""Seconds between reports while an urgent one is unanswered: the first, or one of a failed source."""
+"""Seconds between reports while an urgent report is unanswered: the first, or news of a failed source."""
 
 MAX_UNANSWERED: Final = 4
 """How many reports in a row an owner may leave unanswered.
@@ -88,7 +88,7 @@ class OwnerChoice:
             self.due_at = min(self.paused_until, now + MAX_IDLE_PAUSE)
 
     def sent(self, now: float, multiplier: float = 1.0) -> None:
-        """Record a report. `multiplier` is that of `contention`."""
+        """Record a report. `multiplier` stretches the timeout on a busy node. See `contention`."""
         self._unanswered += 1
         self.due_at = now + self._resend_interval * multiplier
 

@@ -2,6 +2,9 @@
 
 Each response books the sender's next report in a leaky bucket, and tells it how long to pause. As in RTCP
 (RFC 3550, section 6.2), the interval then grows with the number of senders.
+
+The owner remembers a paused reader for that much longer, and the reader delays the advertisement of its copy
+until the pause ends. Failed sources are still reported at once.
 """
 
 from __future__ import annotations

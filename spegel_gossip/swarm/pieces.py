@@ -39,7 +39,7 @@ MEMORY_BUDGET: Final = 32 << 20
 RUN_SECONDS: Final = 0.1
 """The time that a run of several pieces should take. Each run costs a round trip and a wake-up.
 
-A node that waits for a CPU stretches it. Shorter runs would cost it more CPU time, and so slow it further.
+A node with busy CPUs stretches this time, because shorter runs would cost more CPU time.
 """
 
 ROUND_TRIPS_PER_RUN: Final = 4
@@ -54,10 +54,10 @@ OVERDUE_FACTOR: Final = 3.0
 TIMED_RUNS: Final = 5
 
 URGENT_AFTER: Final = 5.0
-"""Seconds of waiting after which containerd's next piece goes first. containerd times out after 30."""
+"""Seconds of waiting after which containerd's next piece goes first. containerd times out after 30 s."""
 
-MAX_GIVING_WAY_INTERVAL: Final = 5.0
-"""Seconds after which a follower gets a run although it is giving way, so that it does not starve."""
+MAX_FOLLOWER_WAIT: Final = 5.0
+"""Seconds after which a follower gets a run although pulls are still running, so that it does not starve."""
 
 
 class Run(NamedTuple):
@@ -316,7 +316,7 @@ class Window:
     def _longest_run(self) -> int:
         """More links mean a deeper herd, whose runs under way must all fit in the window.
 
-        A blob that fits as a whole may move in the steps in which its lease holder gets it.
+        A blob that fits in the window may move in runs of `STEP_BYTES`, as its lease holder writes it.
         """
         unit = STEP_BYTES // self.layout.piece_size if self.layout.count <= self._length else 1
         return max(unit, self._length // (max(1, len(self.links)) + 1) ** 2)
@@ -349,7 +349,7 @@ class PieceUpload:
     """Equal for readers that pass pieces on to each other."""
 
     is_follower: bool = False
-    is_giving_way: bool = False
+    waits_for_pull: bool = False
     """Whether the reader is offered nothing, because it is a follower and this node is sending to a pull."""
 
     want: Want = Want(NONE, 0)  # noqa: RUF009 - immutable
@@ -379,7 +379,7 @@ class Supply:
         """How often each piece was sent or is being suggested."""
 
         self._pull_load: defaultdict[int, int] = defaultdict(int)
-        """The same for pulls alone. No follower relays to a pull, so its pieces say nothing about them."""
+        """The same count without the pieces sent to followers, because no follower relays to a pull."""
 
         self._first_copies: BoundedTable[int, tuple[PieceUpload, float]] = BoundedTable(WINDOW)
         """For each recent piece: the reader that got its first copy, and when."""
@@ -418,7 +418,7 @@ class Supply:
         A lease holder hides the pieces that it has just sent to another reader in the same zone, which will
         pass them on. Sending them twice would fill its uplink, and so delay the ACKs of its own download.
         """
-        if upload.is_giving_way:
+        if upload.waits_for_pull:
             return 0
         if self.window is not None or self.stored >= self.layout.size:
             return self.have

@@ -61,7 +61,7 @@ class Reading(ABC):
 
     @abstractmethod
     def received(self, fetch: Fetch, count: int, *, is_streamed: bool) -> None:
-        """Record bytes from a peer as they arrive. Those of a stream go straight on to containerd."""
+        """Record bytes from a peer as they arrive. A stream's bytes go straight on to containerd."""
 
     def declined(self, fetch: Fetch) -> None:  # noqa: B027 - only a pull has leases
         """Record that containerd learns of this request's lease, because the mirror declines the request."""

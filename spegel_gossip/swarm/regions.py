@@ -1,8 +1,12 @@
 """Keeps a blob's download inside a region: the members that are not much farther away than the registry.
 
-A blob from a peer costs several round trips, and one from the registry about one. Beyond a request's *reach*,
-the peers would make the pull late, so the request ignores them, both as sources and as owners. Each region
-then grants its own lease.
+A blob from a peer costs several round trips, and a blob from the registry only one or two. A request's
+*reach* is the registry's distance plus `DETOUR`. Peers beyond the reach would make the pull late, so the
+request ignores them, both as sources and as owners. Each region then grants its own lease. A blob's size
+plays no part, because the bandwidth between regions is not measured.
+
+The ring knows nothing of regions, so a *stand-in* replaces an owner that is out of reach. A stand-in has no
+directory records, so the reader looks up the holders and names them in its report.
 """
 
 from __future__ import annotations
@@ -25,7 +29,7 @@ from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.bounded import BoundedTable
 
 ROUND_TRIPS_PER_PULL: Final = 30
-"""What a usual image costs in a row: eight rounds of requests, each with an owner and then with a source."""
+"""The serial round trips of a usual pull: eight rounds of requests, each to an owner and then to a source."""
 
 DETOUR: Final = SLACK / ROUND_TRIPS_PER_PULL
 """Seconds by which a peer may be farther away than the registry."""

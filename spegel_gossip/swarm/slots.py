@@ -47,7 +47,7 @@ class Slots:
     def ending_for(self, fetch: Fetch, now: float, *, trial: Lease | None, is_full: bool) -> Ending | None:
         """Return how a request must end to free its slot, or None if it may keep it.
 
-        `trial` is that of the request's pull. `is_full` tells whether the mirror's requests fill all slots.
+        `trial` is the pull's trial, if any. `is_full` tells whether the mirror's requests fill all slots.
         """
         blocks_trial = trial is not None and is_full and self._blocks(fetch, trial)
         if fetch.is_manifest:
@@ -65,9 +65,9 @@ class Slots:
     def needs_headers(self, fetch: Fetch, now: float) -> bool:
         """Return whether to send a response's headers now, before its first byte has arrived.
 
-        Such a response may end empty, so containerd must still tolerate another empty one. It also counts the
-        early end of a response with bytes, so a request from offset 0 has one to spare. A small blob never
-        gets early headers: it may be a manifest, which must be checked first.
+        Such a response may end empty, so containerd must still tolerate another empty response. containerd
+        also counts the early end of a response with bytes, so a request from offset 0 may end empty once
+        more. A small blob never gets early headers: it may be a manifest, which must be checked first.
         """
         if fetch.has_bytes or fetch.is_small or now < fetch.started_at + HEADERS_AFTER:
             return False
@@ -78,7 +78,7 @@ class Slots:
     def _is_in_the_way(self, fetch: Fetch, now: float, *, is_full: bool) -> bool:
         """Return whether a request should end, because a lease is waiting for a slot here or on a peer.
 
-        If the mirror's requests fill all slots (`is_full`), a redirected lease has lost its own to an error.
+        If the mirror's requests fill all slots (`is_full`), a redirected lease has lost its slot to an error.
         """
         overdue = (lease for lease in self.leases.values() if now >= lease.queued_at + QUEUE_TIMEOUT)
         queued = (lease for lease in overdue if is_full or not self._keeps_slot(lease))
@@ -87,7 +87,7 @@ class Slots:
     def _blocks(self, fetch: Fetch, lease: Lease) -> bool:
         """Return whether a request is ahead of a waiting lease in containerd's queue.
 
-        A request that stepped aside after the lease was queued is behind it.
+        A request that stepped aside after the lease was queued is behind the lease.
         """
         return lease.is_waiting and self._ended.get(fetch.digest, (-math.inf, 0))[0] < lease.queued_at
 

@@ -36,18 +36,18 @@ class Failure(Enum):
     """How a source has failed."""
 
     SILENT = auto()
-    """It timed out, so it may only have paused."""
+    """The source timed out, so it may only have paused."""
 
     BROKEN = auto()
-    """It refused or closed the connection, or was known to be unreachable."""
+    """The source refused or closed the connection, or was known to be unreachable."""
 
     FINAL = auto()
-    """It would fail again."""
+    """The source would fail again."""
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class Fetch:
-    """One request, from containerd or for a copy. A `Reading` writes it, and the driver acts on it."""
+    """One request, from containerd or for a follower. A `Reading` writes it, and the driver acts on it."""
 
     digest: Digest
     key: PackedKey
@@ -73,7 +73,7 @@ class Fetch:
     """Whether the request waits for a directory lookup."""
 
     found: tuple[str, ...] | None = ()
-    """The nearest holders according to a lookup, or None if the request needs one before it gets a lease."""
+    """The nearest holders according to a lookup, or None if a lookup must still precede a lease."""
 
     sources: tuple[str, ...] = ()
     holders: tuple[str, ...] = ()
@@ -89,7 +89,7 @@ class Fetch:
     gives_way: bool = False
     failed: dict[str, Failure] = field(default_factory=dict)
     forgiven: set[str] = field(default_factory=set)
-    """The sources that are tried even if they seem unreachable, because no other was left."""
+    """The sources that are tried even if they seem unreachable, because no other source was left."""
 
     has_early_headers: bool = False
     """Whether the response begins without waiting for its first byte, so that it cannot be declined."""
@@ -147,7 +147,7 @@ class Fetch:
         return ahead
 
     def forgive(self, is_awaited: Callable[[str], bool]) -> bool:
-        """Retry the failed sources that may recover and are worth waiting for. Return True if any is."""
+        """Retry the failed sources that may recover and are worth waiting for. Return True if any exist."""
         names = [name for name, how in self.failed.items() if how is not Failure.FINAL and is_awaited(name)]
         for name in names:
             del self.failed[name]
@@ -201,7 +201,7 @@ class Lease:
 
     @property
     def rate(self) -> float:
-        """Bytes per second so far, including the wait for the first."""
+        """Bytes per second so far, including the wait for the first byte."""
         if self.stopwatch is None:
             return 0.0
         return (self.offset - self.fetch.offset) / max(self.written_at - self.queued_at, 1e-3)

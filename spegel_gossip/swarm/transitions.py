@@ -16,16 +16,16 @@ class State(StrEnum):
     """The pull reads from its peers. It goes on doing so in every state but `LEFT`."""
 
     ASKING = auto()
-    """It asks the registry's ring owner for a turn."""
+    """The pull asks the registry's ring owner for a turn."""
 
     PROBING = auto()
-    """It probes the registry, because containerd cannot bring a declined request back to the mirror."""
+    """The pull probes the registry, because containerd does not return to the mirror after a failure there."""
 
     TRYING = auto()
-    """One of its blobs, the trial, is at the registry."""
+    """containerd downloads one blob, the trial, from the registry."""
 
     LEFT = auto()
-    """All of its requests go to the registry."""
+    """All of the pull's requests go to the registry."""
 
 
 class Reason(StrEnum):
@@ -87,7 +87,7 @@ class Decision(NamedTuple):
 
     repository: str
     digest: Digest
-    """The trial's blob, or else the pull's latest."""
+    """The trial's blob, or else the pull's latest blob."""
 
     peer_rate: float
     expected_rate: float | None

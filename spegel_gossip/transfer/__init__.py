@@ -18,4 +18,5 @@ Uploading:
     integrity   checks a copy that a reader suspects
 
 `swarm` drives the engine of `spegel_gossip.swarm`. `saved_history` keeps its measurements across restarts.
+`cpu_delay` reads how long the mirror waits for a CPU. `config` has the limits, and `metrics` the counters.
 """

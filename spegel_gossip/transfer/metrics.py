@@ -101,7 +101,7 @@ REQUESTS_WAITING = Gauge(
 
 PULL_TRANSITIONS = Counter(
     "spegel_gossip_transfer_pull_transitions",
-    "Steps that pulls took from their peers towards the registry, or back, by reason.",
+    "State changes of pulls that consider switching from their peers to the registry, by reason.",
     ["reason"],
 )
 

@@ -17,7 +17,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.swarm.pieces import (
     END,
     FRAME,
-    MAX_GIVING_WAY_INTERVAL,
+    MAX_FOLLOWER_WAIT,
     NONE,
     Offer,
     PieceUpload,
@@ -105,10 +105,10 @@ class SourceLink:
             self.scope.cancel()
 
     def _review_priority(self) -> None:
-        self.upload.is_giving_way = (
+        self.upload.waits_for_pull = (
             self.upload.is_follower
             and self._supply.layout.count > 1
-            and trio.current_time() < self._taken_at + MAX_GIVING_WAY_INTERVAL
+            and trio.current_time() < self._taken_at + MAX_FOLLOWER_WAIT
             and self._is_sending_to_pull()
         )
 

@@ -118,7 +118,7 @@ async def test_a_copy_takes_no_upload_from_a_pull(nodes, running, blob):
 
 
 async def test_a_source_that_sends_to_a_pull_offers_a_copy_nothing(nodes, running, blob, monkeypatch):
-    monkeypatch.setattr("spegel_gossip.transfer.uploads.MAX_GIVING_WAY_INTERVAL", 600)
+    monkeypatch.setattr("spegel_gossip.transfer.uploads.MAX_FOLLOWER_WAIT", 600)
     holder, copying, pulling = members = await join(nodes, running, "a", "b", "c")
     await hold(members, [holder], large := bytes(32 * MIB))
     unread = await pulling.fetcher.open(Digest.of(large))
