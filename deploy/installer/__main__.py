@@ -13,7 +13,9 @@ from installer import CHART, RELEASE, step
 from installer.check import check_release, print_next_steps
 from installer.cluster import Cluster, ignore_preferences
 from installer.disk import floor_options, without_raised_floor
+from installer.dry_run import check_admission
 from installer.image import build_image, parse_repository, push_image
+from installer.image_values import image_options, pull_repository
 from installer.naming import name_options
 from installer.new_nodes import check_new_nodes, check_node_pools, print_new_nodes
 from installer.nodes import (
@@ -28,8 +30,16 @@ from installer.pods import COMMAND_LABEL
 from installer.release import installed_values, mirror_of, render_mirror, render_release
 from installer.rollout import roll_out
 from installer.trial import confinement, forget_trials, is_trial, trial_node, try_on_one_node, without_trial
-from installer.values import check_settings, detect_values, seed_hint_values, without_empty_sections
+from installer.values import (
+    check_namespace_values,
+    check_settings,
+    detect_values,
+    parse_given_values,
+    seed_hint_values,
+    without_empty_sections,
+)
 from spegel_gossip.cli.output import Duration, print_line
+from spegel_gossip.version import __version__
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
@@ -82,12 +92,16 @@ def install(
             for number, file in enumerate(values)
         ]
 
+        options = [f"--values={file}" for file in given]
+        options += [f"--{name.replace('_', '-')}={one}" for name in settings for one in settings[name]]
+
         def chart_with(*base: str | Path) -> list[str]:
-            files = (f"--values={file}" for file in [suggested, *base, *given])
-            flags = (f"--{name.replace('_', '-')}={one}" for name in settings for one in settings[name])
-            return [RELEASE, str(CHART), *files, *flags]
+            return [RELEASE, str(CHART), *(f"--values={file}" for file in [suggested, *base]), *options]
 
         with_raised = render_mirror(cluster, chart_with(installed))
+        given_values = parse_given_values(options)
+        check_namespace_values(given_values, namespace)
+        pulled_from = pull_repository(repository, given=given_values, installed=kept)
         installed.write_text(json.dumps(without_raised_floor(kept), ensure_ascii=False), "utf-8")
         selector = with_raised["spec"]["nodeSelector"]
         selected = selected_nodes(all_nodes, selector)
@@ -118,6 +132,8 @@ def install(
         if "--zone-from-node" in mirror["spec"]["containers"][0]["args"]:
             step("zoneFromNode is on: each mirror reads its Node's zone, and prefers peers in that zone")
         if dry_run:
+            chart += image_options(pushed_to=repository, repository=pulled_from, tag=__version__)
+            check_admission(cluster, chart)
             action = "install" if kept_values is None else "upgrade"
             step(f"dry run: would push {repository}, and {action} the chart in namespace {namespace}")
             return
@@ -127,7 +143,7 @@ def install(
         step(f"installing the chart in namespace {namespace}")
         cluster.prepare_namespace()
         cluster.delete_pods(f"--selector={COMMAND_LABEL}")
-        chart.append(f"--set-string=image.repository={repository},image.tag={tag},image.digest=")
+        chart += image_options(pushed_to=repository, repository=pulled_from, tag=tag)
         ready = ready_nodes(mirror_nodes)
         if is_first and (first := trial_node(ready, mirror)):
             confined = [*chart, *confinement(first, mirror, is_only_node=len(selected) == 1)]

@@ -12,7 +12,7 @@ from typing import Any
 
 import click
 
-from installer import RELEASE, Node
+from installer import RELEASE, Manifest, Node
 
 POD_SECURITY = "pod-security.kubernetes.io/enforce"
 
@@ -121,14 +121,21 @@ class Cluster:
     def delete_pods(self, *arguments: str) -> None:
         self.kubectl("delete", "pod", *arguments, "--ignore-not-found", "--wait=false")
 
-    def prepare_namespace(self) -> None:
-        """Create the namespace, and label it to admit privileged pods.
-
-        A namespace that is shared or already has a Pod Security level is not labelled.
-        """
+    def find_namespace(self) -> Manifest | None:
         found = self.kubectl("get", "namespace", self.namespace, "--ignore-not-found", "--output=json")
-        if not found:
-            metadata = {"name": self.namespace, "labels": {POD_SECURITY: "privileged"}}
-            self.create({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata})
-        elif self.namespace == RELEASE and POD_SECURITY not in json.loads(found)["metadata"]["labels"]:
+        return dict(json.loads(found)) if found else None
+
+    def namespace_manifest(self) -> Manifest:
+        metadata = {"name": self.namespace, "labels": {POD_SECURITY: "privileged"}}
+        return {"apiVersion": "v1", "kind": "Namespace", "metadata": metadata}
+
+    def needs_label(self, namespace: Manifest) -> bool:
+        """A namespace that is shared or already has a Pod Security level is not labelled."""
+        return self.namespace == RELEASE and POD_SECURITY not in namespace["metadata"]["labels"]
+
+    def prepare_namespace(self) -> None:
+        """Create the namespace, and label it to admit privileged pods."""
+        if (found := self.find_namespace()) is None:
+            self.create(self.namespace_manifest())
+        elif self.needs_label(found):
             self.kubectl("label", "namespace", self.namespace, f"{POD_SECURITY}=privileged", capture=False)

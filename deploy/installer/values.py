@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import tempfile
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -12,6 +13,7 @@ import click
 import yaml
 
 from installer import CHART, Node, Pod
+from installer.cluster import run
 from installer.nodes import ready_nodes
 from spegel_gossip.cli.run import run as run_command
 from spegel_gossip.cli.settings import CONFIG_ENVVAR, load_settings
@@ -54,6 +56,24 @@ def _addresses(nodes: Sequence[Node]) -> list[str]:
         for node in nodes
     )
     return [internal[0] for internal in addresses if internal]
+
+
+def parse_given_values(options: Sequence[str]) -> dict[str, Any]:
+    """Return the values in the user's Helm options. Helm parses them, for a chart without defaults."""
+    with tempfile.TemporaryDirectory() as chart:
+        Path(chart, "Chart.yaml").write_text("{apiVersion: v2, name: given, version: 1.0.0}")
+        Path(chart, "templates").mkdir()
+        Path(chart, "templates", "values.yaml").write_text("values: {{ toJson .Values }}")
+        rendered = run("helm", "template", chart, *options, remedy="correct the values", capture=True)
+    return dict(yaml.safe_load(rendered)["values"])
+
+
+def check_namespace_values(given: Mapping[str, Any], namespace: str) -> None:
+    """Refuse a value that would put the mirror where the installer does not look for it."""
+    if (other := given.get("namespaceOverride")) and other != namespace:
+        raise click.UsageError(
+            f"the installer cannot use namespaceOverride, so nothing was changed: give --namespace {other}"
+        )
 
 
 def without_empty_sections(file: Path, copy: Path) -> Path:
