@@ -138,14 +138,17 @@ def image_of(layers: Sequence[tuple[Blob, str]], label: str, architecture: str) 
 
 def index(seed: int, architectures: Sequence[str] = ("amd64", "arm64"), *, layers: int = 2) -> Artifact:
     """A multi-platform image."""
-    images = [image(seed, [0] * layers, architecture=name) for name in architectures]
+    return index_of({name: image(seed, [0] * layers, architecture=name) for name in architectures})
+
+
+def index_of(images: Mapping[str, Artifact]) -> Artifact:
+    """Return the index of an image for each architecture."""
     entries = [
-        one.root.descriptor(platform={"os": "linux", "architecture": name})
-        for name, one in zip(architectures, images, strict=True)
+        one.root.descriptor(platform={"os": "linux", "architecture": name}) for name, one in images.items()
     ]
     root = _json_blob(INDEX, {"schemaVersion": 2, "mediaType": INDEX, "manifests": entries})
-    manifests = tuple(one.root for one in images)
-    return Artifact((*manifests, root), tuple(blob for one in images for blob in one.blobs))
+    manifests = tuple(one.root for one in images.values())
+    return Artifact((*manifests, root), tuple(blob for one in images.values() for blob in one.blobs))
 
 
 def cosign_signature(of: Artifact) -> tuple[str, Artifact]:

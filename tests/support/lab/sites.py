@@ -2,6 +2,7 @@
 
 import fcntl
 import os
+import random
 import select
 import struct
 import threading
@@ -20,21 +21,25 @@ _TAP_WITHOUT_HEADER = 0x0002 | 0x1000
 
 
 class SiteLink:
-    """Copies frames between two tap devices after a delay."""
+    """Copies frames between two tap devices after a delay, and drops the share `loss` of them."""
 
-    def __init__(self, near, far, delay):
+    def __init__(self, near, far, delay, loss):
         self.bytes = 0
         """Bytes sent in either direction, headers included."""
         self.is_stopped = False
         self._other = {near: far, far: near}
         self._delay = delay
+        self._loss = loss
+        self._rng = random.Random(0)
 
     def run(self):
         in_flight = deque()
         while not self.is_stopped:
             timeout = max(0.001, in_flight[0][0] - time.monotonic()) if in_flight else 0.1
             for tap in select.select(list(self._other), [], [], timeout)[0]:
-                in_flight.append((time.monotonic() + self._delay, self._other[tap], os.read(tap, 1 << 16)))
+                frame = os.read(tap, 1 << 16)
+                if self._rng.random() >= self._loss:
+                    in_flight.append((time.monotonic() + self._delay, self._other[tap], frame))
             while in_flight and in_flight[0][0] <= time.monotonic():
                 self.bytes += os.write(*in_flight.popleft()[1:])
 
@@ -63,11 +68,11 @@ def own_bridge(lab, bridge, names):
 
 
 @contextmanager
-def site_link(lab, one, other, *, megabits, round_trip):
+def site_link(lab, one, other, *, megabits, round_trip, loss=0.0):
     """Join two bridges. No frame passes from one link to another, so links may form a triangle."""
     switch = Namespace(lab.network, "sw", "")
     with _tap(switch, one, other, megabits) as near, _tap(switch, other, one, megabits) as far:
-        link = SiteLink(near, far, round_trip / 2)
+        link = SiteLink(near, far, round_trip / 2, loss)
         thread = threading.Thread(target=link.run)
         thread.start()
         try:
