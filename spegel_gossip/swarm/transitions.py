@@ -19,7 +19,7 @@ class State(StrEnum):
     """The pull asks the registry's ring owner for a turn."""
 
     PROBING = auto()
-    """The pull probes the registry, because containerd does not return to the mirror after a failure there."""
+    """The pull probes the registry, because containerd does not return to the mirror after a failure."""
 
     TRYING = auto()
     """containerd downloads one blob, the trial, from the registry."""

@@ -17,6 +17,7 @@ concurrency  a worker pool, and the supervision of a component's tasks
 backoff      exponential backoff and named timers
 wakeups      sleeps that wake the process less often
 resources    copes with a shortage of file descriptors or threads
+slow_start   the round trips that TCP's slow start adds to a download
 
 Memory:
 
