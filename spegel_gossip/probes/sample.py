@@ -13,15 +13,14 @@ from typing import Final
 
 import trio
 
+from spegel_gossip.util.slow_start import INITIAL_WINDOW, slow_start_round_trips
+
 SAMPLE_BYTES: Final = 1 << 20
 SAMPLE_TIMEOUT: Final = 1.0
 """A sample ends after this many bytes or seconds."""
 
 SAMPLE_ROUND_TRIPS: Final = 10
 """If round trips are long, it may take this many instead, so that it outlasts slow start."""
-
-INITIAL_WINDOW: Final = 14_600
-"""The bytes that TCP sends in its first round trip. Slow start doubles them with each further one."""
 
 NOISE: Final = 0.05
 """Seconds that the mirror's own work and a short queue may add to a sample."""
@@ -36,7 +35,7 @@ async def time_sample(body: AsyncIterable[bytes], round_trip: float) -> float:
             count += len(chunk)
             if count > SAMPLE_BYTES:  # the server has ignored the end of the range
                 break
-    slow_start = round_trip * math.log2(1 + count / INITIAL_WINDOW)
+    slow_start = round_trip * slow_start_round_trips(count)
     seconds = trio.current_time() - started_at - slow_start - NOISE
     # A response that stops within its first window shows a pause, and no rate.
     return count / seconds if seconds > 0 and count > INITIAL_WINDOW else math.inf

@@ -10,7 +10,8 @@ from spegel_gossip.oci.reference import Reference
 from spegel_gossip.probes import dial
 from spegel_gossip.probes.one_host import probe_host
 from spegel_gossip.probes.results import ProbeKind
-from spegel_gossip.probes.sample import INITIAL_WINDOW, SAMPLE_BYTES, SAMPLE_TIMEOUT, time_sample
+from spegel_gossip.probes.sample import SAMPLE_BYTES, SAMPLE_TIMEOUT, time_sample
+from spegel_gossip.util.slow_start import INITIAL_WINDOW
 
 
 async def body(*, rate=math.inf, round_trip=0.0, size=math.inf):
