@@ -286,6 +286,8 @@ class Ledger:
                 self._unrequested[digest] = size, now
             case BlobRemoved(digest):
                 self.downloads.removed(digest)
+                self.background.removed(digest)
+                self._manifests.pop(digest, None)
                 self._unrequested.pop(digest, None)
             case ImageRemoved(name):
                 self.images.pop(name, None)
@@ -399,9 +401,16 @@ class Ledger:
             self._use_copy(pull, {key: size for key, size in parts.items() if key not in manifests})
         if pull.blobs or pull.copied:
             layers = {layer.digest for manifest in manifests.values() for layer in manifest.layers}
+            self._forget_pulls_of_removed_images(now)
             self._finished[root] = pull
             self._unsettled[pull] = name, len(layers & pull.downloads.keys())
             self._report_settled()
+
+    def _forget_pulls_of_removed_images(self, now: float) -> None:
+        stored = set(self.images.values())
+        for root, pull in list(self._finished.items()):
+            if root not in stored and pull.stored_at is not None and now - pull.stored_at >= PULL_TTL:
+                del self._finished[root]
 
     def _use_copy(self, pull: PullRecord, blobs: Mapping[Digest, int]) -> None:
         for digest, size in blobs.items():
