@@ -235,6 +235,8 @@ class Attempts:
 
     def manifest_requested(self, name: Reference, digest: Digest, now_ms: int) -> None:
         self._manifests[digest] = name, now_ms
+        while now_ms - next(iter(self._manifests.values()))[1] >= MAX_COMMIT_MS:
+            self._manifests.popitem(last=False)  # `manifest_stored` would ignore so old a request.
         self.blob_requested(name, digest, now_ms)
         if self.served(name, digest, now_ms):
             return

@@ -288,6 +288,7 @@ class Ledger:
                 self.downloads.removed(digest)
                 self.background.removed(digest)
                 self._manifests.pop(digest, None)
+                self._copies.pop(digest, None)
                 self._unrequested.pop(digest, None)
             case ImageRemoved(name):
                 self.images.pop(name, None)
