@@ -31,6 +31,12 @@ MAX_DURABLE_FACTS: Final = 4_096
 Facts about held topics are bounded by the number of images in the store.
 """
 
+MAX_UNHELD_FACTS: Final = 6_144
+"""Maximum number of such facts of all kinds together. A fact and its directory records take up to 4 kB.
+
+At the limit, the kind with the most facts loses its oldest topic, so that no kind can displace the others.
+"""
+
 MAX_FACTS_PER_TOPIC: Final = 64
 """Facts about one topic. At the limit, the oldest that concerns a single host or login is forgotten."""
 
@@ -248,6 +254,8 @@ class FactTable:
         for queue in (self._evictable[key.kind] for key in keys):
             while len(queue) > MAX_DURABLE_FACTS:
                 self._evict(next(iter(queue)).topic)
+        while sum(map(len, self._evictable.values())) > MAX_UNHELD_FACTS:
+            self._evict(next(iter(max(self._evictable.values(), key=len))).topic)
 
     def _trim(self, topic: str) -> None:
         """Every node forgets the same fact, so that the followers of a full topic still come to agree."""

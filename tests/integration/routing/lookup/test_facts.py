@@ -58,6 +58,19 @@ async def test_a_repository_does_not_become_public_by_an_eviction(nodes):
     assert facts.known(PUBLIC) is None
 
 
+async def test_all_kinds_share_one_limit_and_the_largest_kind_loses_its_oldest_fact(nodes, monkeypatch):
+    monkeypatch.setattr(facts_module, "MAX_UNHELD_FACTS", 2, raising=False)
+    facts = (await nodes.make("a")).lookup.facts
+    facts.hold(TAG)
+    for key in (CONFIRMED, PRIVATE):
+        facts.publish(key, Fact(1))
+
+    churn(facts, FactKind.GRANTED)
+
+    assert facts.topics() == [TAG, REPOSITORY, "registry.test/ci:2"]
+    assert facts.known(CONFIRMED) == Fact(1)
+
+
 async def test_saved_facts_and_copies_wait_for_the_store_to_list_its_images(nodes, tmp_path):
     rows = [["confirmed", f"registry.test/app:v{number}", 1, str(OLD)] for number in range(4)]
     saved = {"facts": rows, "copies": [["confirmed", TAG, 2, str(NEW)]]}
