@@ -5,12 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 import trio
 
-from spegel_gossip.interfaces.messages import Unsigned
+from spegel_gossip.interfaces.messages import Unsigned, decode_saved
 from spegel_gossip.swarm.history import COMPARISON_TTL, History
 from spegel_gossip.swarm.messages import Measurements, Rate
 from spegel_gossip.util.saved_table import SavedTable
@@ -24,7 +24,7 @@ class _SavedIntake(msgspec.Struct):
 
 
 class _Saved(msgspec.Struct):
-    saved_at: float
+    saved_at: Annotated[float, msgspec.Meta(ge=0)]
     """The Unix time to which the measurements' ages refer."""
 
     registries: dict[str, Measurements]
@@ -58,7 +58,4 @@ def restore_history(history: History, state_dir: Path, wall_clock: Callable[[], 
 
 
 def _parse_untrusted(data: bytes) -> _Saved:
-    try:
-        return msgspec.json.decode(data, type=_Saved)
-    except (msgspec.DecodeError, RecursionError) as exc:
-        raise ValueError(f"malformed {FILE_NAME}: {exc}") from exc
+    return decode_saved(data, _Saved, what=FILE_NAME)

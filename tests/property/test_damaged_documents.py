@@ -7,6 +7,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import trio
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -27,7 +28,9 @@ from spegel_gossip.pullpath.containerd_config.config_toml import MAX_IMPORT_LENG
 from spegel_gossip.pullpath.hosts.endpoints import read_hosts
 from spegel_gossip.routing.lookup.tags import read_saved_tags
 from spegel_gossip.stores.containerd.copies.pull_journal import PullJournal
+from spegel_gossip.swarm.history import History
 from spegel_gossip.swim.address import Address
+from spegel_gossip.transfer.saved_history import restore_history
 from spegel_gossip.util.textfiles import TextFileError
 
 NUMBERS = [*map(str, (-1, 2**62 - 1, 2**64 - 1, 2**64, 10**400)), "1e308", "-1e308", "1e999"]
@@ -71,7 +74,20 @@ def report_traffic(state_dir):
     return float(ClusterTraffic(copies).totals()[0])
 
 
+def report_rates(state_dir):
+    history, now = History(1), trio.current_time()
+    restore_history(history, state_dir, lambda: 1.0)
+    encode(history.of("r", now))
+    if history.intake:
+        encode([float(history.intake.rate), round(1000 * (now - history.intake.measured_at))])
+    return history.registries()
+
+
 STATE_FILES = {
+    "rates.json": (
+        {"saved_at": 1, "registries": {"r": [[1, 2, 3, 4, 5, 6]]}, "intake": {"rate": 1, "age_ms": 1}},
+        report_rates,
+    ),
     "declarations.json": (
         {"cluster": "c", "saved_at": 1, "declarations": [[["pause", ""], 5, "b", None, 0]]},
         resume,
