@@ -48,8 +48,18 @@ def test_an_upgrade_keeps_the_name_for_pulls_until_it_pushes_elsewhere():
     assert install(installed=installed, pushed_to="new.test/app")["image"]["repository"] == "new.test/app"
 
 
+def test_a_repository_that_helm_has_set_since_is_not_kept():
+    installed = install() | {"image": {"repository": "other.test/app"}}
+
+    assert install(installed=installed)["image"]["repository"] == PUSH
+
+
 def test_the_saved_values_of_the_running_release_still_upgrade_it(capsys):
-    assert install("--set=image.tag=old", installed={"image": {"tag": "old"}})["image"]["tag"] == "new"
+    installed = {"image": {"repository": "old.test/app", "tag": "old"}}
+
+    values = install("--set=image.repository=old.test/app,image.tag=old", installed=installed)
+
+    assert values["image"] == {"repository": PUSH, "tag": "new", "digest": ""}
     assert "image.tag" in capsys.readouterr().out
 
 
