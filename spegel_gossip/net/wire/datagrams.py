@@ -47,8 +47,8 @@ A sender uses one counter for all recipients, so each recipient sees gaps. At 1,
 window allows for two seconds of reordering.
 """
 
-MAX_SENDERS = 16_384
-"""At the limit, the least recent sender loses its replay window."""
+MAX_SENDERS = 8_192
+"""More than Kubernetes' 5,000 nodes. At the limit, the least recent sender loses its replay window."""
 BOOTS_PER_SENDER = 2
 """Number of process runs per sender whose datagrams are accepted: the current run and the previous one.
 
