@@ -1,6 +1,7 @@
 """Measures a file system, and counts deleted bytes as free until the file system reports them as free.
 
 btrfs reports freed space only at its next commit. Until then, the keeper would delete more and more.
+During that delay, the gauge overestimates the freed space on a disk that compresses or keeps snapshots.
 """
 
 from __future__ import annotations

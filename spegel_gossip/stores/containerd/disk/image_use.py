@@ -79,7 +79,10 @@ class ImageUseWatch:
         self._expires_at = -math.inf
 
     async def renew(self) -> None:
-        """Wait briefly for a new result. If CRI is slow or fails, fall back to containerd's own API."""
+        """Wait briefly for a new result. If CRI is slow or fails, fall back to containerd's own API.
+
+        If that fails too, the previous result stays in use.
+        """
         earlier = self._known
         timeout = FIRST_READ_TIMEOUT if earlier is None else READ_TIMEOUT
         with trio.move_on_after(timeout):
