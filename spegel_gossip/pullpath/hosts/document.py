@@ -246,13 +246,15 @@ def _strip_block(text: str, mirror: str = "") -> tuple[str, CreatedFor | None]:
 
 def _own_host(hosts: Mapping[str, object], mirror: str) -> str:
     """Return the mirror among the hosts of an edited block, where it may have an earlier address."""
-    lookalikes = (
-        url
-        for url, table in hosts.items()
-        if _MIRROR_URL.fullmatch(url)
-        and (_contains(table, {"override_path": False}) or _contains(table, {"dial_timeout": _DIAL_TIMEOUT}))
-    )
-    return mirror if mirror in hosts else next(lookalikes, mirror)
+    if mirror in hosts:
+        return mirror
+    urls = list(filter(_MIRROR_URL.fullmatch, hosts))
+    for url in urls:
+        table = hosts[url]
+        if _contains(table, {"override_path": False}) or _contains(table, {"dial_timeout": _DIAL_TIMEOUT}):
+            return url
+    local = [url for url in urls if url.startswith("http://127.0.0.1:")]
+    return local[0] if len(local) == 1 else mirror
 
 
 def _without_entry(text: str, url: str) -> str:

@@ -108,6 +108,7 @@ async def test_an_upload_is_refused_without_reading_its_body(client: HttpClient)
         ("/v2/a%20b/manifests/latest", "NAME_INVALID"),
         ("/v2/" + "a" * 256 + "/manifests/latest", "NAME_INVALID"),
         ("/v2/" + "a/" * 2000 + "a/manifests/latest", "NAME_INVALID"),
+        ("/v2/a/manifests/latest?ns=%5Bfd00:1%5D:5000", "NAME_INVALID"),
         ("/v2/a/manifests/latest?ns=..", "NAME_INVALID"),
         ("/v2/a/manifests/latest?ns=http://docker.io", "NAME_INVALID"),
         ("/v2/a/manifests/latest?ns=" + "x" * 5000, "NAME_INVALID"),

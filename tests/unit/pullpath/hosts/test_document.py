@@ -371,6 +371,18 @@ def test_a_host_inserted_between_the_markers_survives(theirs, mirror, has_dial_t
 
 
 @pytest.mark.parametrize(
+    ("theirs", "is_removed"), [("http://10.0.0.1:5000", True), ("http://127.0.0.1:6", False)]
+)
+def test_an_edited_entry_with_an_earlier_port_is_removed_if_it_is_the_only_local_host(theirs, is_removed):
+    changed = put_into(SERVER_ONLY).replace(b"  override_path = false\n", f'[host."{theirs}"]\n'.encode())
+
+    rest = remove_mirror(changed, "http://127.0.0.1:5")[0].decode()
+
+    assert theirs in rest
+    assert (MIRROR not in rest) == is_removed
+
+
+@pytest.mark.parametrize(
     ("content", "reason"),
     [
         (put_into(SERVER_ONLY) + SERVER_ONLY.encode(), "valid only with the mirror's entry"),
