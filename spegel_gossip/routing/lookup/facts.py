@@ -255,7 +255,8 @@ class FactTable:
             while len(queue) > MAX_DURABLE_FACTS:
                 self._evict(next(iter(queue)).topic)
         while sum(map(len, self._evictable.values())) > MAX_UNHELD_FACTS:
-            self._evict(next(iter(max(self._evictable.values(), key=len))).topic)
+            longest = max(self._evictable.values(), key=len)
+            self._evict(next(iter(longest)).topic)
 
     def _trim(self, topic: str) -> None:
         """Every node forgets the same fact, so that the followers of a full topic still come to agree."""
