@@ -89,9 +89,9 @@ class ContainerdStore(InventoriedStore):
             try:
                 return root.open_blob(digest, size)
             except ContentNotFoundError as exc:
+                metrics.BLOBS_VANISHED.inc()
                 # A missing file is normal, because the inventory learns of a deletion a moment later.
                 if isinstance(exc, WrongBlobSizeError):
-                    metrics.BLOBS_VANISHED.inc()
                     log.warning(
                         "cannot serve a blob that containerd lists, because its file is damaged",
                         digest=str(digest),

@@ -92,6 +92,8 @@ class ContainerdSpares:
         self._refreshing = trio.Lock()
         self._listed_revision: int | None = None
         """The store's revision when `images` was listed, or None if a copy was added or removed since."""
+        self._has_failed_read = False
+        """Whether a detail of the listed images is missing, so that the next refresh must try again."""
         self._sizes: list[StoredCopy] = []
         self._sized_for: object = None
         self.images: dict[str, LocalImage] = {}
@@ -143,17 +145,19 @@ class ContainerdSpares:
         async with self._refreshing:
             self._store.require_listed()
             await self._deleter.delete_stale_leases()
-            if (revision := self._store.revision) != self._listed_revision and await self._list_images():
+            revision = self._store.revision
+            if revision != self._listed_revision or self._has_failed_read:
+                self._listed_revision = None
+                self._has_failed_read = False
+                await self._list_images()
                 self._listed_revision = revision
 
-    async def _list_images(self) -> bool:
-        """Reload `images`. Return False if a detail is missing, so that the next refresh must try again."""
-        is_complete = True
+    async def _list_images(self) -> None:
         if self._unpacker is not None:
             try:
                 self._snapshotter = await self._unpacker.snapshotter()
             except ContentStoreError:  # CRI may still be starting. Unpacking asks again.
-                is_complete = False
+                self._has_failed_read = True
         records = await self._store.link.call(ContainerdService.images)
         images: dict[str, LocalImage] = {}
         for record in _without_aliases([record for record in records if record.spare_of is None]):
@@ -166,7 +170,7 @@ class ContainerdSpares:
                 try:
                     await self._measure(spare)
                 except ContentStoreError:  # The estimate stands until the next refresh.
-                    is_complete = False
+                    self._has_failed_read = True
             if spare.key in images and await self._is_kept_by_containerd(spare):
                 await self._deleter.delete_record(_kind_of(spare).record_name(spare))
             else:
@@ -182,7 +186,6 @@ class ContainerdSpares:
         self._ranks = {key: rank for key, rank in self._ranks.items() if key in images}
         SPARE_BYTES.set(copy_bytes(self._keeper.state()))
         self._keeper.note_change()
-        return is_complete
 
     async def dates(self, image: Image) -> ImageDates | None:
         if (config := await self._config(image)) is None or not self._is_native(config):
@@ -310,6 +313,8 @@ class ContainerdSpares:
         digest = image.parts[0].digest
         if digest not in self._configs:
             content = await local_document(self._store, digest)
+            if content is None and digest in self._store.blobs():
+                self._has_failed_read = True
             if content is not None and (config := parse_image_config_untrusted(content)) is not None:
                 self._configs[digest] = config
         return self._configs.get(digest)
@@ -355,6 +360,8 @@ class ContainerdSpares:
             return None
         if digest not in self._manifests and (manifest := await local_manifest(self._store, digest)):
             self._manifests[digest] = manifest
+        if digest not in self._manifests:
+            self._has_failed_read = True
         return self._manifests.get(digest)
 
 
