@@ -12,7 +12,6 @@ after a request for the status page.
 from __future__ import annotations
 
 import json
-import re
 import tempfile
 import time
 from collections import Counter
@@ -26,7 +25,16 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from benchmarks import contestants
 from benchmarks.harness import Bench, run
-from benchmarks.programs import LoopbackMirror, checkouts, children, cpu_seconds, get, running, write_key
+from benchmarks.programs import (
+    LoopbackMirror,
+    anonymous_mebibytes,
+    checkouts,
+    cpu_seconds,
+    get,
+    running,
+    total_mebibytes,
+    write_key,
+)
 from kubelab.archives import write_archive
 from lab.containerd import NEWEST, Containerd
 from lab.images import INDEX, LAYER_GZIP, Artifact, Blob, image_of
@@ -83,13 +91,13 @@ def measure_cluster(bench: Bench, containerd: Containerd, name: str, count: int,
         for _ in range(POLLS):
             _request(nodes, "/readyz", "/livez", "/metrics")
             time.sleep(POLL_INTERVAL)
-        totals = [_total_mebibytes(node) for node in nodes]
+        totals = [total_mebibytes(node) for node in nodes]
         bench.figure("MiB", totals)
-        bench.figure("of which the watchdog, MiB", totals[0] - _anonymous_mebibytes(nodes[0].process.pid))
+        bench.figure("of which the watchdog, MiB", totals[0] - anonymous_mebibytes(nodes[0].process.pid))
         if name == "ours":
             bench.at_most("median MiB", median(totals), limit)
         _request(nodes[:1], "/")
-        bench.figure("after the status page, MiB", _total_mebibytes(nodes[0]))
+        bench.figure("after the status page, MiB", total_mebibytes(nodes[0]))
 
 
 def add_images(containerd: Containerd, numbers: range) -> None:
@@ -150,14 +158,6 @@ def _request(nodes: Sequence[LoopbackMirror], *paths: str) -> None:
     for node in nodes:
         for path in paths:
             get(node.status, path)
-
-
-def _total_mebibytes(node: LoopbackMirror) -> float:
-    return sum(map(_anonymous_mebibytes, (node.process.pid, *children(node.process.pid))))
-
-
-def _anonymous_mebibytes(pid: int) -> float:
-    return int(re.search(r"RssAnon:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())[1]) / 1024
 
 
 if __name__ == "__main__":

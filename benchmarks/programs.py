@@ -57,6 +57,8 @@ class HostNamespace(Namespace):
 class LoopbackMirror:
     """A mirror on loopback. The caller starts its containerd if the node must hold content."""
 
+    program: Sequence[str] = (str(PROGRAM),)
+
     def __init__(self, name: str, directory: Path, stack: ExitStack, *, containerd: str = "debian") -> None:
         self.name = name
         self.directory = directory / name
@@ -97,7 +99,7 @@ class LoopbackMirror:
             *(f"--seed={HOST}:{port}" for port in seed_ports),
             *arguments,
         ]
-        self._process = process = Process([str(PROGRAM), "run", *flags], log=self.log)
+        self._process = process = Process([*self.program, "run", *flags], log=self.log)
         self._stack.callback(process.kill)
 
 
@@ -114,6 +116,15 @@ def peak_mebibytes(process: Process) -> int:
     rollups = "".join(Path(f"/proc/{pid}/smaps_rollup").read_text() for pid in children(process.pid))
     private = sum(int(kib) << 10 for kib in re.findall(r"^Private_\w+: +(\d+)", rollups, re.MULTILINE))
     return (process.peak_resident_bytes() + private) >> 20
+
+
+def total_mebibytes(node: LoopbackMirror) -> float:
+    """Return the anonymous memory of a mirror and its watchdog."""
+    return sum(map(anonymous_mebibytes, (node.process.pid, *children(node.process.pid))))
+
+
+def anonymous_mebibytes(pid: int) -> float:
+    return int(re.search(r"RssAnon:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())[1]) / 1024
 
 
 def get(port: int, path: str) -> str:

@@ -324,6 +324,21 @@ def footprint(saved: Results) -> Rows:
 
 
 @table
+def aged(saved: Results) -> Rows:
+    yield "what has filled the tables, besides the rows above", "MiB", "release 0.13.0"
+    for stage, title in {
+        "new": "nothing",
+        "builds": "4,096 images were pulled and removed",
+        "members": "16,384 other nodes have come and gone",
+        "repositories": "8,192 repositories were used",
+        "filters": "220,000 digests were checked against the filters",
+        "copies": "4,096 spares or warm images were removed",
+        "facts": "facts about logins, imports and purges",
+    }.items():
+        yield title, *(f"{saved.median('aged', part, f'{stage}, MiB'):.0f}" for part in ("ours", "before"))
+
+
+@table
 def memory(saved: Results) -> Rows:
     yield "", "without TLS", "with TLS"
     for name, title in {
