@@ -22,4 +22,5 @@ def rollouts(*herds, node=Node(), sizes=ORDINARY, round_trip=0.08, held_by=(), s
 
 first_herd = rollouts(range(4))
 lossy_herd = rollouts([0], [1], range(3), node=LOSSY, seed=1)
+small_trial = rollouts([1], [1], held_by=(0,), node=Node(up=24), sizes=(12 * MB, 40 * MB), round_trip=0.16)
 lossy_holder = rollouts([1], [1], held_by=(0,), node=LOSSY, sizes=(9 * MB, 30 * MB), round_trip=0.16)

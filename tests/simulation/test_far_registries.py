@@ -8,6 +8,7 @@ from simulation.faults import trials
 from simulation.oracle import judge
 from simulation.registry import Catalog
 from simulation.scenario import MB
+from simulation.verdict import LATE
 
 
 @pytest.mark.parametrize(("size", "slow_start"), [(1000, 0), (100_000, 2), (MB, 6)])
@@ -27,7 +28,14 @@ def test_the_first_herd_does_not_take_the_distance_for_slow_peers():
     assert trials(verdict.mirrored, cause="unmeasured") == []
 
 
-@pytest.mark.parametrize("name", ["lossy_herd", "lossy_holder"])
+def test_a_small_trial_wins_despite_its_login_and_slow_start():
+    verdict = judge(far_registries.small_trial)
+
+    assert trials(verdict.mirrored, reason="trial_won")
+    assert LATE not in {one.rule for one in verdict.findings}
+
+
+@pytest.mark.parametrize("name", ["lossy_herd", pytest.param("lossy_holder", marks=pytest.mark.matrix)])
 def test_a_pull_leaves_peers_that_lose_packets_in_time(name):
     verdict = judge(getattr(far_registries, name))
 

@@ -13,8 +13,11 @@ from simulation.verdict import COSTLY, LATE, RULES
 
 TESTS = Path(__file__).parents[1]
 
-SEEDS = "1", "2", "3", "4", "7", "8", "9", "11", "13", "15", "24", "40", "198"
-"""Seven series of mishaps, and rollouts that are healthy, pause, lose their holder or have a slow node."""
+SEEDS = "1", "2", "3", "7", "8", "9", "11", "13", "15", "40"
+"""Seven series of mishaps, and rollouts that are healthy, lose a peer or have a slow node."""
+
+PAUSE_SEEDS = "4", "24", "198"
+"""Rollouts in which disks or the registry pause, as they also do in `long_pulls`."""
 
 
 def simulate(*arguments):
@@ -32,11 +35,12 @@ def broken_rules(output):
     return {rule: line for rule, line in lines.items() if rule in RULES}
 
 
-def test_no_pull_breaks_a_rule():
-    output = simulate(*SEEDS)
+@pytest.mark.parametrize("seeds", [SEEDS, pytest.param(PAUSE_SEEDS, marks=pytest.mark.matrix)])
+def test_no_pull_breaks_a_rule(seeds):
+    output = simulate(*seeds)
 
     assert broken_rules(output) == {}
-    assert f"\n{len(SEEDS)} seeds" in output
+    assert f"\n{len(seeds)} seeds" in output
 
 
 @pytest.mark.parametrize(
