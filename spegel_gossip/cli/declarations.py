@@ -22,7 +22,7 @@ from spegel_gossip.util.findings import format_names
 @click.command("pause")
 @admin_options
 def pause(as_json: bool, socket: Path) -> None:
-    """Take the mirror out of every node's pulls, until `resume`.
+    """Make every node pull without the mirror, until `resume`.
 
     New pulls go to the registry, so images that exist only on nodes cannot be pulled. Pulls in flight finish,
     and background copying stops. The pause also holds for nodes that join or restart.
@@ -34,7 +34,7 @@ def pause(as_json: bool, socket: Path) -> None:
 @click.command("resume")
 @admin_options
 def resume(as_json: bool, socket: Path) -> None:
-    """Put the mirror back into every node's pulls after `pause`."""
+    """Make every node pull through the mirror again after `pause`."""
     response: DeclaredShape = admin_post(socket, "/resume", {})
     outcome = "the mirror is resumed" if response["was_in_effect"] else "the mirror was not paused"
     _report(response, outcome, as_json=as_json)
@@ -52,7 +52,12 @@ def outage() -> None:
 @outage.command("start")
 @click.argument("registry", metavar="REGISTRY[/PATH]")
 @click.option(
-    "--for", "duration", metavar="DURATION", default="1h", show_default=True, help="Time until it expires."
+    "--for",
+    "duration",
+    metavar="DURATION",
+    default="1h",
+    show_default=True,
+    help="Time until the declared outage expires.",
 )
 @admin_options
 def start(registry: str, duration: str, as_json: bool, socket: Path) -> None:

@@ -285,7 +285,7 @@ def _image_size(response: HoldersShape, socket: Path) -> int | None:
 @click.command("leases")
 @admin_options
 def leases(as_json: bool, socket: Path) -> None:
-    """Show the fetch leases that this node has granted or holds.
+    """Show the leases (permissions to download from a registry) that this node has granted or holds.
 
     A lease lets one node fetch a blob from the registry for the whole cluster. Each blob's lease is granted
     by its primary owner on the hash ring, so one node shows only some of the cluster's leases. Totals are
