@@ -171,6 +171,8 @@ spec:
   # Argo CD waits until every hook is healthy. With a rolling update that needs a ready pod on every node, even a dead one.
   updateStrategy:
     type: OnDelete
+  # The controller retries a refused pod when the other pods become available. Its own back-off can reach 16 minutes.
+  minReadySeconds: 45
   selector:
     matchLabels:
       app.kubernetes.io/name: "spegel-gossip-cleanup"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import threading
 from collections.abc import Sequence
 from contextlib import suppress
@@ -185,9 +186,8 @@ def _record(job: tuple[str, str] | None, results: Sequence[str], warnings: Seque
 
 
 def _parse_hooks(text: str) -> Sequence[str]:
-    match text.split("/"):
-        case [_, _, _] as names if all(names):
-            return names
+    if names := re.fullmatch("([^/]+)/([^/]+)/([^/]+)", text):
+        return names.groups()
     raise ConfigError(f"{text!r} is not NAMESPACE/DAEMONSET/JOB: give all three names")
 
 

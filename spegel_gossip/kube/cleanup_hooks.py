@@ -23,13 +23,11 @@ class CleanupHooks:
         self._api = RestClient(configure_in_cluster, kind="DaemonSet, Job or Event", rights=rights)
 
     def refused_pods(self, existing: int) -> RefusedPods | None:
-        """Return what the DaemonSet lacks besides its `existing` pods, if the API server has refused any."""
+        """Return what the DaemonSet lacks besides its `existing` pods, if anything."""
         with self._api.request("GET", self._daemonset) as response:
             daemonset = json.loads(response.read(MAX_NODE_BYTES))
             missing = daemonset["status"]["desiredNumberScheduled"] - existing
-            if missing > 0 and (reason := self._refusal(daemonset)):
-                return RefusedPods(missing, reason)
-        return None
+            return RefusedPods(missing, self._refusal(daemonset)) if missing > 0 else None
 
     def needs_stand_in(self) -> bool:
         """Whether the Job is unfinished, and has either given up its pod or been refused one."""

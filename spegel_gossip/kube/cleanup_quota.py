@@ -32,10 +32,11 @@ class RefusedPods:
 
     count: int
     reason: str
+    """Empty if no Event says why. Kubernetes limits the rate of the Events about one DaemonSet."""
 
     @property
     def would_fit_without_job(self) -> bool:
-        return self.count == 1 and "exceeded quota" in self.reason
+        return self.count == 1 and (not self.reason or "exceeded quota" in self.reason)
 
 
 def wait_for_turn(

@@ -66,6 +66,7 @@ def wait_for_nodes(
     deadline = time.monotonic() + timeout
     cleaned: set[str] = set()
     unfinished: list[CleanupPod] = []
+    refused: RefusedPods | None = None
     quiet_rounds = 0
     with ThreadPoolExecutor(MAX_CONNECTIONS) as pool:
         while True:
@@ -107,8 +108,9 @@ def wait_for_nodes(
 def _not_cleaned(names: Sequence[str], refused: RefusedPods | None) -> NotCleanedError:
     nodes = list(names)
     if refused:
+        reason = refused.reason or "a quota or a policy may have refused it"
         nodes.append(
-            f"{format_count(refused.count, 'node')} whose cleanup pod was refused ({refused.reason}); "
+            f"{format_count(refused.count, 'node')} without a cleanup pod ({reason}); "
             "change that quota or policy, install the chart again, and then uninstall it"
         )
     return NotCleanedError(f"not cleaned, so hosts.toml may still name the mirror: {', '.join(nodes)}", names)

@@ -82,7 +82,7 @@ def test_the_installer_doctor_and_the_uninstall_work_when_the_mirrors_fill_the_q
 
     assert "still pulls images" in output
     assert "exceeded quota: team" in output
-    for said in ("a LimitRange in namespace", "AlwaysPullImages", "cluster.plaintext sets --plaintext"):
+    for said in ("a LimitRange in namespace", "AlwaysPullImages", "cluster.key.existingSecret sets"):
         assert said in output
         assert said in str(findings)
     assert {"seeds", "joined"}.isdisjoint(one["check"] for one in findings)
@@ -111,7 +111,10 @@ def test_every_node_is_cleaned_whichever_hook_gets_the_quota_first(company, rele
     company.apply(*(one for one in hooks if one["kind"] not in {"Job", "DaemonSet"} - {first}))
     wait_until(lambda: len(company.get("pods", HERE)["items"]) == pods, what=f"the pods of the {first}")
 
-    company.apply(*hooks)
+    # Each change lengthens the controller's back-off, as the pods of a larger cluster would.
+    (nodes,) = (one for one in hooks if one["kind"] == "DaemonSet")
+    changes = [nodes | {"metadata": nodes["metadata"] | {"annotations": {"n": str(n)}}} for n in range(20)]
+    company.apply(*hooks, *changes)
     company.shell(f"kubectl wait {HERE} --for=condition=complete --timeout=240s jobs --all")
 
     assert "exceeded quota" in company.kubectl("get", "events", HERE)

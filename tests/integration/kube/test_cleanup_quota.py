@@ -32,8 +32,9 @@ def wait(*, nodes, reason):
     )
 
 
-def test_the_job_makes_room_for_the_last_node():
-    assert wait(nodes=2, reason=QUOTA) == {"a", "b"}
+@pytest.mark.parametrize("reason", [QUOTA, ""])
+def test_the_job_makes_room_for_the_last_node(reason):
+    assert wait(nodes=2, reason=reason) == {"a", "b"}
 
 
 @pytest.mark.parametrize(("nodes", "reason"), [(3, QUOTA), (2, "the label team is required")])
