@@ -111,7 +111,7 @@ spegelGossip:
   # @default -- `fallback` for every image
   resolvePolicies: []
   # -- When the cluster resolves tags instead of the registry, as REGEX=never|cluster|fresh:TTL. The first match wins.
-  # @default -- `never` for every image
+  # @default -- none, so resolvePolicies decides
   tagPolicies: []
   # -- Download manifests twice a day, so that the registry does not delete shared images as unused.
   renewManifests: null

@@ -18,7 +18,7 @@ from spegel_gossip.config import STARTUP_TAINT_TIMEOUT
 
 @click.command("taint")
 @taint_option
-@click.option("--name", metavar="NAME", required=True, help="The name of the policy that taints new Nodes.")
+@click.option("--name", metavar="NAME", required=True, help="The admission policy that taints new Nodes.")
 @click.option("--namespace", metavar="NAME", required=True, help="The namespace of this pod.")
 @click.option(
     "--daemonset",
@@ -34,10 +34,10 @@ from spegel_gossip.config import STARTUP_TAINT_TIMEOUT
     show_default=True,
     metavar="DURATION",
     envvar="SPEGEL_GOSSIP_STARTUP_TAINT_TIMEOUT",
-    help="With --daemonset, remove the taint from Nodes of this age.",
+    help="With --daemonset, remove the taint from Nodes that are older than this.",
 )
 def cleanup_taint(taint: str, name: str, namespace: str, daemonset: str | None, timeout: float) -> None:
-    """Remove the taint that the chart's policy adds from overdue Nodes, and from all Nodes at the end."""
+    """Remove the startup taint from Nodes older than --timeout, and from all Nodes before exiting."""
     # PID 1 of a container ignores signals that have no handler.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     # The Kubernetes client takes a second to import, which `--help` should not wait for.

@@ -66,7 +66,8 @@ def begin_stand_in(options: str, own_address: str) -> None:
     "--pods",
     metavar="NAMESPACE/SELECTOR",
     envvar="SPEGEL_GOSSIP_CLEANUP_PODS",
-    help="The cleanup pods, to find those on nodes that are down. Needs a ServiceAccount that may list them.",
+    help="Label selector of the cleanup pods, used to detect nodes that are down. "
+    "Needs a ServiceAccount that may list pods.",
 )
 @click.option(
     "--remedy",
@@ -74,7 +75,7 @@ def begin_stand_in(options: str, own_address: str) -> None:
     envvar="SPEGEL_GOSSIP_CLEANUP_REMEDY",
     default="spegel-gossip cleanup node",
     show_default=True,
-    help="With --lenient, the command to suggest for an unfinished node. Its name replaces "
+    help="With --lenient, the command to suggest for an unfinished node. The node's name replaces "
     f"`{NODE_PLACEHOLDER}`.",
 )
 @click.option(
@@ -87,7 +88,8 @@ def begin_stand_in(options: str, own_address: str) -> None:
     "--hooks",
     metavar="NAMESPACE/DAEMONSET/JOB",
     envvar="SPEGEL_GOSSIP_CLEANUP_HOOKS",
-    help="The cleanup's DaemonSet and this Job, to report refused pods and to finish within a full quota.",
+    help="The cleanup's DaemonSet and this command's Job. With these names, the command can report "
+    "rejected pods, and can finish even if the namespace's quota is used up.",
 )
 @click.option("--stand-in-at", hidden=True)
 def cleanup_wait(
