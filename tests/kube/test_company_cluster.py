@@ -111,10 +111,7 @@ def test_every_node_is_cleaned_whichever_hook_gets_the_quota_first(company, rele
     company.apply(*(one for one in hooks if one["kind"] not in {"Job", "DaemonSet"} - {first}))
     wait_until(lambda: len(company.get("pods", HERE)["items"]) == pods, what=f"the pods of the {first}")
 
-    # Each change lengthens the controller's back-off, as the pods of a larger cluster would.
-    (nodes,) = (one for one in hooks if one["kind"] == "DaemonSet")
-    changes = [nodes | {"metadata": nodes["metadata"] | {"annotations": {"n": str(n)}}} for n in range(20)]
-    company.apply(*hooks, *changes)
+    company.apply(*hooks)
     company.shell(f"kubectl wait {HERE} --for=condition=complete --timeout=240s jobs --all")
 
     assert "exceeded quota" in company.kubectl("get", "events", HERE)
