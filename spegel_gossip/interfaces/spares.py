@@ -121,7 +121,7 @@ class SpareStore(Protocol):
         """Why this node must not warm any image, as of the last `refresh`."""
 
     @property
-    def is_giving_way(self) -> bool:
+    def is_waiting_for_pull(self) -> bool:
         """Whether the unpacking of a warm image is waiting for a pull."""
 
     def fits(self, images: Sequence[Image], priority: Priority) -> bool:

@@ -232,7 +232,7 @@ class Warmer:
     def _progress(self) -> Iterator[str]:
         yield f"warm images: {len(self.warm_images())}"
         if self._job is not None:
-            state = "is giving way to a pull" if self.store.is_giving_way else "is in progress"
+            state = "is waiting for a pull" if self.store.is_waiting_for_pull else "is in progress"
             yield f"warming {self._job[0].name} {state}"
         if queued := [
             str(one.name) for one in self._missing if not self._job or one.name != self._job[0].name

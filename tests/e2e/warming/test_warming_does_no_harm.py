@@ -375,24 +375,24 @@ def test_the_pull_of_a_killed_containerd_does_not_hold_up_warming(lab):
     pull(lab, a, image := images.image(5304))
 
     def is_warm():
-        assert "giving way" not in json.dumps(b.admin("/findings"))
+        assert "waiting for a pull" not in json.dumps(b.admin("/findings"))
         return warm(b) == [image.root.digest]
 
     wait_until(is_warm, what="the image to be warm", logs=[b.log])
 
 
 @pytest.mark.matrix
-def test_giving_way_shows_in_doctor_holds_up_no_spare_and_ends(lab):
+def test_waiting_for_a_pull_shows_in_doctor_holds_up_no_spare_and_ends(lab):
     a, b = boot(lab)
     b.containerd.ctr("snapshots", "prepare", "extract-1 sha256:0")  # as a pull that hangs
     lab.start_nodes(WARM, ROOMY, "--min-copies=2", "--min-copies-match=spared", "--spare-delay=1s")
     pull(lab, a, image := images.image(5305))
-    wait_finding(b, "giving way to a pull")
+    wait_finding(b, "waiting for a pull")
 
     pull(lab, a, spare := images.image(5306), "spared")
 
     wait_until(lambda: spare.digests <= b.containerd.digests(), what="the spare", logs=[b.log])
-    assert "giving way to a pull" in b.cli("doctor")
+    assert "waiting for a pull" in b.cli("doctor")
     wait_warm(b, image)
 
 

@@ -27,7 +27,7 @@ COPY_SECONDS = 3
 class WarmingNode:
     """One node's store and view of the directory."""
 
-    obstacle, is_giving_way = None, False
+    obstacle, is_waiting_for_pull = None, False
 
     def __init__(
         self, cluster, name, *, platform="linux/amd64", updates=False, only=(), warm=(), on=(), skew=0

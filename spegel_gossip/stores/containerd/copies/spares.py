@@ -103,8 +103,8 @@ class ContainerdSpares:
         return None if self._snapshotter is None else self._snapshotter.obstacle(has_budget=self._has_budget)
 
     @property
-    def is_giving_way(self) -> bool:
-        return self._unpacker is not None and self._unpacker.is_giving_way
+    def is_waiting_for_pull(self) -> bool:
+        return self._unpacker is not None and self._unpacker.is_waiting_for_pull
 
     def fits(self, images: Sequence[Image], priority: Priority) -> bool:
         state, added = self._keeper.state(), self._sized((image, _RANKS[priority], 0) for image in images)

@@ -48,7 +48,7 @@ POLL_INTERVAL: Final = 0.1
 QUIET_INTERVAL: Final = 1.0
 """Seconds to wait after seeing a pull. Between two layers, a pull has no snapshot that would show it."""
 
-MAX_GIVING_WAY: Final = 30.0
+MAX_UNPACK_WAIT: Final = 30.0
 """Seconds for which the unpacking of one image waits, in total, for the pulls of other images.
 
 The same limit applies to its wait for other programs' unwritten data, which the kernel writes at this age.
@@ -131,8 +131,8 @@ class Unpacker:
         """The running jobs, by their containerd leases."""
 
     @property
-    def is_giving_way(self) -> bool:
-        return any(job.is_giving_way for job in self._jobs.values())
+    def is_waiting_for_pull(self) -> bool:
+        return any(job.is_waiting_for_pull for job in self._jobs.values())
 
     async def snapshotter(self) -> Snapshotter:
         """Return CRI's snapshotter. It is looked up once per connection, since only a restart changes it."""
@@ -214,7 +214,7 @@ class _Unpacking:
     fetch: Callable[[Descriptor], Awaitable[None]]
     wall_clock: Callable[[], float]
 
-    is_giving_way: bool = False
+    is_waiting_for_pull: bool = False
     waited: float = 0
     waited_to_flush: float = 0
     resume_at: float = -math.inf
@@ -236,26 +236,26 @@ class _Unpacking:
         was_interrupted = False
         while await self._is_missing(layer):
             await self.fetch(layer.blob)
-            self.is_giving_way = await self._must_give_way(layer, to_others=True) or self._is_awaited
-            if not self.is_giving_way:
+            self.is_waiting_for_pull = await self._must_wait(layer, to_others=True) or self._is_awaited
+            if not self.is_waiting_for_pull:
                 self.awaited_until = math.inf
                 try:
                     if await self._extract(layer, is_interruptible=not was_interrupted):
                         return
                 finally:
                     self.awaited_until = -math.inf
-                was_interrupted = self.is_giving_way = True
+                was_interrupted = self.is_waiting_for_pull = True
             self.waited += QUIET_INTERVAL
             await trio.sleep(QUIET_INTERVAL)
-        self.is_giving_way = False
+        self.is_waiting_for_pull = False
 
     async def _is_missing(self, layer: Layer) -> bool:
         return await self.link.run(self.service.usage, layer.chain_id) is None
 
-    async def _must_give_way(self, layer: Layer, *, to_others: bool) -> bool:
+    async def _must_wait(self, layer: Layer, *, to_others: bool) -> bool:
         """Return whether to wait for a pull. A pull that unpacks the same layer always goes first."""
         oldest = self.wall_clock() - MAX_EXTRACTION_AGE
-        to_others = to_others and self.waited < MAX_GIVING_WAY
+        to_others = to_others and self.waited < MAX_UNPACK_WAIT
         return any(
             to_others or name.endswith(layer.chain_id)
             for name, created_at in (await self.link.run(self.service.extractions)).items()
@@ -322,14 +322,14 @@ class _Unpacking:
         """Return False when a pull interrupts the layer."""
         while True:
             to_others = is_interruptible and not self._is_awaited and not extracted.is_set()
-            if await self._must_give_way(layer, to_others=to_others):
+            if await self._must_wait(layer, to_others=to_others):
                 return False
             await trio.sleep(POLL_INTERVAL)
 
     async def _flush_file_system(self, layer: Layer, flush: SnapshotFlush) -> bool:
         """Flush once other programs' data is written. Return False if a pull has made the snapshot first."""
         tolerated = await flush.tolerated_bytes()
-        while self.waited_to_flush < MAX_GIVING_WAY:
+        while self.waited_to_flush < MAX_UNPACK_WAIT:
             if await self.link.run(writeback.unwritten_bytes) <= tolerated:
                 break
             self.awaited_until = -math.inf
