@@ -210,7 +210,7 @@ resources:
     # -- The memory that the scheduler reserves for each mirror.
     memory: 96Mi
   limits:
-    # -- The mirror's memory limit, which must include about 100 MiB of transfer buffers (docs/tasks/resources.md).
+    # -- The mirror's memory limit, which must leave room for the transfer buffers (docs/tasks/resources.md).
     memory: 256Mi
 # -- How many earlier revisions of the DaemonSet are kept for a rollback.
 revisionHistoryLimit: 10

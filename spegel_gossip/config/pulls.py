@@ -48,8 +48,9 @@ class PullSettings:
         "REGEX=POLICY",
         "Choose whether the registry or the cluster resolves image names that match REGEX. With POLICY "
         "`fallback`, the cluster resolves them only during a registry outage, under a rate limit on a public "
-        "repository, and for imported or retagged images. With `login`, it also requires a pull secret with "
-        "which the registry has already served the image. With `registry`, the cluster never resolves them. "
+        "repository, and for imported or retagged images. With `login`, the pod also needs a pull secret "
+        "with which the registry has already served the image. "
+        "With `registry`, the cluster never resolves them. "
         "With `cluster`, the cluster resolves the images that it holds, without checking credentials. The "
         "first matching rule applies.",
         default=ResolvePolicies(),

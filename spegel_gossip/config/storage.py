@@ -75,8 +75,8 @@ class StorageSettings:
         "PERCENT|SIZE",
         "Minimum free space on containerd's disks. The mirror deletes kept layers, spare copies and warm "
         "images to stay above this limit, also before a pull that would cross it. A percentage also applies "
-        "to inodes. A value that you set is a hard limit. docs/tasks/disk-space.md explains how unused and "
-        "imported images adjust the limit.",
+        "to inodes. The mirror never lowers a limit that you set. docs/tasks/disk-space.md explains how "
+        "unused and imported images adjust the limit.",
         default=FreeSpaceFloor(percent=DEFAULT_FLOOR_PERCENT, is_soft=True),
     )
     min_copies: int = setting.define(
