@@ -2,9 +2,10 @@
 # A null value selects the program's default, listed in docs/reference/settings.md. An empty section keeps its defaults.
 
 image:
-  # -- No image is published under this name yet. scripts/install builds an image and sets this value.
+  # -- The repository of the mirror's image. The default is not published yet, so scripts/install builds an image and
+  # sets this value.
   repository: ghcr.io/spegel-gossip/spegel-gossip
-  # -- When the kubelet pulls the mirror's own image.
+  # -- The pull policy of the mirror's own image.
   pullPolicy: IfNotPresent
   # -- The image's tag.
   # @default -- the chart's appVersion
@@ -24,14 +25,14 @@ fullnameOverride: ""
 namespaceOverride: ""
 
 namespace:
-  # -- Render the Namespace with the labels below, for `kubectl apply`. Helm's --create-namespace sets no labels.
+  # -- Render the Namespace with `namespace.labels`, for `kubectl apply`. Helm's --create-namespace sets no labels.
   create: false
   # -- Labels for the rendered Namespace. Pod Security must allow hostNetwork and hostPath volumes.
   labels:
     pod-security.kubernetes.io/enforce: privileged
 
 serviceAccount:
-  # -- If false, use the existing ServiceAccount `name`, or the namespace's default.
+  # -- Create a ServiceAccount. If false, the pods use `serviceAccount.name`, or else the namespace's default account.
   create: true
   # -- The name of the pods' ServiceAccount.
   # @default -- the DaemonSet's name, if the chart creates the account
@@ -43,21 +44,22 @@ serviceAccount:
 # kube-proxy, and can serve the CNI's own image. See docs/security.md before you disable this.
 hostNetwork: true
 
-# -- The node's resolv.conf, so that the mirror looks up registries as containerd does. Needs hostNetwork. If empty,
-# the mirror uses the cluster's DNS.
+# -- The path of the node's resolv.conf, which lets the mirror look up registries as containerd does. Needs hostNetwork.
+# If empty, the mirror uses the cluster's DNS.
 nodeResolvConf: /etc/resolv.conf
 
 service:
   registry:
-    # -- The mirror endpoint for containerd, on 127.0.0.1. PyTorch also defaults to 29500: see deploy/training-ports.yaml.
+    # -- The port on 127.0.0.1 where the mirror serves containerd. PyTorch also defaults to 29500: see
+    # deploy/training-ports.yaml.
     port: 29500
   router:
-    # -- Traffic between nodes, UDP and TCP, on the node's address.
+    # -- The UDP and TCP port for traffic between mirrors, on the node's address.
     port: 29501
     # -- Annotations for the headless Service through which the nodes find each other.
     annotations: {}
   metrics:
-    # -- Metrics, health probes and the status page, on the node's address and 127.0.0.1.
+    # -- The port for metrics, health probes and the status page, on the node's address and 127.0.0.1.
     port: 29502
     # -- Annotations for the Service that exposes the metrics.
     annotations: {}
@@ -66,25 +68,30 @@ service:
     port: 29503
 
 cluster:
-  # -- Clusters that share a network need different names or different keys. scripts/install generates a name for a new cluster.
+  # -- The cluster's name. Clusters that share a network need different names or different keys. scripts/install
+  # generates a name for a new cluster.
   name: null
   key:
-    # -- An existing Secret with the cluster keys under `secretKey`. Required when rendering without cluster access
-    # (Argo CD, helm template). If empty, the chart generates a key at installation and keeps it.
+    # -- An existing Secret with the cluster keys, which the mirrors use to authenticate each other. Required when
+    # rendering without cluster access (Argo CD, helm template). If empty, the chart generates a key at installation and
+    # keeps it.
     existingSecret: ""
     # -- The entry of the Secret that holds the cluster keys.
     secretKey: key
-  # -- Disable authentication: anyone who can reach the peer port is trusted. If existingSecret is also set, nodes accept
-  # both kinds of traffic, which allows a rolling migration (docs/tasks/keys.md).
+  # -- Disable authentication: anyone who can reach the peer port is trusted. If existingSecret is also set, nodes
+  # accept both authenticated and unauthenticated traffic, so you can add a key in a rolling update
+  # (docs/tasks/keys.md).
   plaintext: false
 
 discovery:
-  # -- dns: resolve the headless Service. kubernetes: also watch its EndpointSlices. static: use only `seeds`.
+  # -- How mirrors find each other: `dns` resolves the headless Service, `kubernetes` also watches its EndpointSlices,
+  # and `static` uses only `seeds`.
   kind: dns
-  # -- Additional nodes to join through, as HOST or HOST:PORT.
+  # -- Additional addresses through which a mirror joins the cluster, as HOST or HOST:PORT.
   seeds: []
-  # -- IP addresses of long-lived nodes, through which a new node joins before cluster DNS works there. Outdated addresses
-  # are harmless. scripts/install sets the hints unless you do. They need hostNetwork, and cluster.plaintext off.
+  # -- IP addresses of long-lived nodes, through which a new node joins before cluster DNS works there. Outdated
+  # addresses are harmless. scripts/install sets the hints unless you do. Hints work only with hostNetwork and without
+  # cluster.plaintext.
   seedHints: []
 # -- The cluster's DNS domain. With the default, each pod reads the real domain from its resolv.conf.
 clusterDomain: cluster.local.
@@ -104,16 +111,18 @@ spegelGossip:
   # -- URLs of the registries to mirror.
   # @default -- all registries
   mirroredRegistries: []
-  # -- Regular expressions; matching images are neither served nor advertised.
+  # -- Regular expressions for images that the mirrors must not share.
   registryFilters: []
-  # -- Whether the registry or the cluster resolves image names, as REGEX=fallback|login|registry|cluster. The first match
-  # wins (docs/tasks/policies.md).
+  # -- Rules for whether the registry or the mirrors resolve an image's name to a digest, as
+  # REGEX=fallback|login|registry|cluster. The first match wins (docs/tasks/policies.md).
   # @default -- `fallback` for every image
   resolvePolicies: []
-  # -- When the cluster resolves tags instead of the registry, as REGEX=never|cluster|fresh:TTL. The first match wins.
+  # -- Rules for when the mirrors may resolve a tag without asking the registry, as REGEX=never|cluster|fresh:TTL. The
+  # first match wins.
   # @default -- none, so resolvePolicies decides
   tagPolicies: []
-  # -- Download manifests twice a day, so that the registry does not delete shared images as unused.
+  # -- Let one pull every 12 hours download an image's manifests from the registry, so that the registry does not delete
+  # the image as unused.
   renewManifests: null
   # -- The registry to assume if a request names no registry, as with clients other than containerd.
   defaultRegistry: null
@@ -123,19 +132,21 @@ spegelGossip:
   containerdNamespace: null
   # -- containerd's config_path, the directory of hosts.toml files. Separate several directories with colons.
   containerdRegistryConfigPath: /etc/containerd/certs.d
-  # -- containerd's root. Its content store is mounted read-only, and so are its snapshots if you turn on warming.
+  # -- containerd's root directory. The pod mounts the content store read-only, and also the snapshots if you set `warm`
+  # or `warmUpdates`.
   containerdRoot: /var/lib/containerd
   # -- Add the mirror to hosts.toml, and restore the entry if another program removes it. Turning this off
   # in an upgrade removes the entries.
   containerdMirrorAdd: true
-  # -- Make containerd 2.2 and later read hosts.toml with their default config_path, through a symbolic link. Mounts the
-  # parent of the hosts directory read-write (docs/reference/hosts-toml.md).
+  # -- Create the symbolic link that containerd 2.2 and later need to find hosts.toml if config_path has its default
+  # value. The pod then mounts the parent of containerdRegistryConfigPath read-write (docs/reference/hosts-toml.md).
   containerdConfigPathLink: false
   # -- Keep the layers that containerd would discard after unpacking, so that peers can fetch them.
   keepLayers: null
   # -- Maximum disk space per node for the layers that keepLayers keeps, such as 50GiB.
   keepLayersBudget: null
-  # -- Delete kept layers, spare copies and warm images when free disk space falls below this, such as 20% or 10GiB.
+  # -- Minimum free disk space, such as 20% or 10GiB. To maintain it, the mirror deletes kept layers, spare copies and
+  # warm images.
   minFreeSpace: null
   # -- Keep every image on at least this many nodes, by storing spare copies (docs/tasks/spares.md).
   minCopies: null
@@ -147,17 +158,18 @@ spegelGossip:
   # -- Regular expressions that limit warmUpdates to matching images.
   # @default -- all images
   warmUpdatesMatches: []
-  # -- Regular expressions for images whose newest version every node keeps unpacked. An entry with a
-  # `pattern` and a `nodeSelector` applies only to those nodes.
+  # -- Regular expressions for images whose newest version every node keeps unpacked. An entry with a `pattern` and a
+  # `nodeSelector` applies only to the selected nodes.
   warm: []
   # -- Maximum disk space per node for spare copies and warm images, such as 50GiB.
   spareBudget: null
-  # -- How long an image must have too few or too many copies before a spare copy is added or removed, such as 30s.
+  # -- How long an image must have fewer or more copies than minCopies before a spare copy is added or removed, such as
+  # 30s.
   spareDelay: null
   # -- How long to keep spare copies after every node that pulled the image has removed it, such as 7d.
   spareTtl: null
   persistence:
-    # -- The state directory on the node.
+    # -- The directory on the node where the mirror keeps its state across restarts.
     hostPath: /var/lib/spegel-gossip
   # -- Additional arguments for `spegel-gossip run`.
   extraArgs: []
@@ -174,7 +186,7 @@ startupTaint:
   key: startup-taint.cluster-autoscaler.kubernetes.io/spegel-gossip
   # -- Remove the taint this long after the Node's creation, even if the mirror's pod has not started.
   timeoutSeconds: 120
-  # -- Also wait, within timeoutSeconds, until the images that spegelGossip.warm selects are unpacked.
+  # -- Keep the taint until the images that spegelGossip.warm selects are unpacked, or until timeoutSeconds have passed.
   waitForWarm: false
   # -- Requests and limits of the container that removes the taint.
   resources:
@@ -187,20 +199,21 @@ startupTaint:
 cleanup:
   # -- After `helm uninstall`, a DaemonSet reverts the mirror's changes on every node. Helm waits for that cleanup.
   enabled: true
-  # -- Also delete the mirror's files in each node's state directory.
+  # -- On uninstall, delete the mirror's files in each node's state directory.
   removeState: false
-  # -- Also delete the generated key. By default it is kept for the next installation.
+  # -- On uninstall, delete the cluster key that the chart generated. By default it is kept for the next installation.
   removeKey: false
   # -- Give the cleanup's pods a NetworkPolicy, which they need in a namespace that denies all traffic. Turn this off if
-  # you may not create NetworkPolicies.
+  # you are not allowed to create NetworkPolicies.
   networkPolicy: true
-  # -- How long the uninstall waits for all nodes. An Event names the nodes that are down or unfinished.
+  # -- How long the uninstall waits for all nodes to be cleaned. Afterwards, an Event lists the nodes that were down or
+  # did not finish their cleanup.
   timeoutSeconds: 120
   # -- The nodes to clean.
-  # @default -- every node that could have run the pod: Linux, not virtual, and without the systemd unit
+  # @default -- all Linux nodes, except virtual nodes and those that run the mirror under systemd
   nodeSelector: {}
-  # -- Let a cleanup from `helm template` run although the mirror's DaemonSet exists, to clean a node that no longer
-  # runs the mirror (docs/tasks/uninstall.md#cleaning-one-node).
+  # -- Let the cleanup run while the mirror's DaemonSet still exists. Use this with `helm template` to clean a node that
+  # no longer runs the mirror (docs/tasks/uninstall.md#cleaning-one-node).
   whileInstalled: false
 
 resources:
@@ -221,14 +234,15 @@ updateStrategy:
   type: RollingUpdate
   rollingUpdate:
     maxUnavailable: 10%
-# -- How long a pod may take to stop. The mirror drains active transfers for up to 25 s, so allow more.
+# -- How long a pod may take to stop. Allow more than the 25 s that the mirror may spend finishing active transfers.
 terminationGracePeriodSeconds: 40
 # -- The pods' priority. With the default, a mirror can preempt other pods on a full node.
 priorityClassName: system-node-critical
 # -- Create a ResourceQuota for the priority class. GKE admits system-critical pods only in namespaces with such a quota.
 # @default -- on if the API server's version indicates GKE
 priorityClassQuota: null
-# -- The nodes that run the mirror. Add a label for a canary. EKS Fargate and virtual-kubelet nodes are always excluded.
+# -- The nodes that run the mirror. To try the mirror on a few nodes first, add a label that only they have. EKS Fargate
+# and virtual-kubelet nodes are always excluded.
 nodeSelector:
   kubernetes.io/os: linux
 # -- The taints that the mirror's pods tolerate.
@@ -239,14 +253,14 @@ tolerations:
     operator: Exists
   - effect: NoSchedule
     operator: Exists
-# -- Further rules for the nodes that run the mirror.
+# -- Affinity rules for the mirror's pods.
 affinity: {}
 # -- Labels for every object and pod. The selector labels app.kubernetes.io/name and instance cannot be overridden.
 commonLabels: {}
 # -- Annotations for the DaemonSet.
 daemonsetAnnotations: {}
-# -- Annotations for every pod, including those of the installer and the cleanup. Only the mirror's pods get
-# prometheus.io/scrape, AppArmor profiles and kubectl's default container.
+# -- Annotations for every pod, including those of the installer and the cleanup. The annotations for Prometheus
+# scraping, AppArmor and kubectl's default container go only on the mirror's pods.
 podAnnotations: {}
 # -- Labels for every pod, including those of the installer and the cleanup.
 podLabels: {}
@@ -282,8 +296,8 @@ networkPolicy:
   enabled: false
   # -- NetworkPolicy peers that may scrape metrics. Empty means none.
   metricsFrom: []
-  # -- Egress rules for the mirror's probes of your registries, their token services or your proxy. Empty allows all
-  # outbound TCP, because a blocked probe can be mistaken for a registry outage.
+  # -- Egress rules that let the mirror reach your registries, their token services or your proxy. An empty list allows
+  # all outbound TCP, because the mirror can mistake a blocked connection for a registry outage.
   # @default -- all outbound TCP
   registryEgress: []
   cilium:

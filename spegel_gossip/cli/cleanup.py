@@ -77,7 +77,7 @@ def cleanup_content(**flags: object) -> None:
     "--keep-declarations",
     is_flag=True,
     envvar="SPEGEL_GOSSIP_CLEANUP_KEEP_DECLARATIONS",
-    help="Do not end a pause or a declared outage, because the other nodes keep their mirrors.",
+    help="Leave `pause` and `outage start` in effect. Use this if the other nodes keep running the mirror.",
 )
 @click.option("--remove-state", is_flag=True, help="Also delete the mirror's files in the state directory.")
 @click.option(
@@ -90,7 +90,7 @@ def cleanup_content(**flags: object) -> None:
     "--after",
     metavar="NAMESPACE/NAME",
     envvar="SPEGEL_GOSSIP_CLEANUP_AFTER",
-    help="Change nothing while this DaemonSet exists. Needs a ServiceAccount that may get it.",
+    help="Change nothing while this DaemonSet exists. The pod's ServiceAccount needs `get` on the DaemonSet.",
 )
 @stand_in_option
 def cleanup_node(
@@ -104,7 +104,7 @@ def cleanup_node(
     stand_in: str | None,
     **flags: object,
 ) -> None:
-    """Clean up this node once its mirror has stopped."""
+    """Undo the mirror's changes to this node, once the mirror has stopped."""
     address = None if answer is None else named("--answer", parse_listen_address, answer)
     # PID 1 of a container ignores signals that have no handler.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))

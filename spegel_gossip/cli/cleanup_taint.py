@@ -24,8 +24,9 @@ from spegel_gossip.config import STARTUP_TAINT_TIMEOUT
     "--daemonset",
     metavar="NAME",
     envvar="SPEGEL_GOSSIP_CLEANUP_DAEMONSET",
-    help="Let the policy taint new Nodes while this DaemonSet asks for it. Without this option, wait until "
-    "the policy is deleted, remove the taint everywhere, and delete this pod's Deployment.",
+    help="Let the admission policy taint new Nodes only while this DaemonSet is deployed with "
+    "startupTaint.addToNewNodes. Without this option, wait until the policy is deleted, remove the taint "
+    "everywhere, and delete this pod's Deployment.",
 )
 @click.option(
     "--timeout",
@@ -37,7 +38,7 @@ from spegel_gossip.config import STARTUP_TAINT_TIMEOUT
     help="With --daemonset, remove the taint from Nodes that are older than this.",
 )
 def cleanup_taint(taint: str, name: str, namespace: str, daemonset: str | None, timeout: float) -> None:
-    """Remove the startup taint from Nodes older than --timeout, and from all Nodes before exiting."""
+    """Keep removing the startup taint from Nodes older than --timeout; on exit, remove it from all Nodes."""
     # PID 1 of a container ignores signals that have no handler.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     # The Kubernetes client takes a second to import, which `--help` should not wait for.

@@ -60,7 +60,7 @@ def begin_stand_in(options: str, own_address: str) -> None:
     "--lenient",
     is_flag=True,
     envvar="SPEGEL_GOSSIP_CLEANUP_LENIENT",
-    help="Name the unfinished nodes, but exit with 0.",
+    help="Exit with 0 even if some nodes did not finish their cleanup, and list those nodes.",
 )
 @click.option(
     "--pods",
@@ -75,8 +75,8 @@ def begin_stand_in(options: str, own_address: str) -> None:
     envvar="SPEGEL_GOSSIP_CLEANUP_REMEDY",
     default="spegel-gossip cleanup node",
     show_default=True,
-    help="With --lenient, the command to suggest for an unfinished node. The node's name replaces "
-    f"`{NODE_PLACEHOLDER}`.",
+    help="With --lenient, the command to suggest for a node that did not finish its cleanup. The node's name "
+    f"replaces `{NODE_PLACEHOLDER}`.",
 )
 @click.option(
     "--event-for",

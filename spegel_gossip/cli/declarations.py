@@ -57,13 +57,13 @@ def outage() -> None:
     metavar="DURATION",
     default="1h",
     show_default=True,
-    help="Time until the declared outage expires.",
+    help="How long the nodes treat the registry as down. To change this time later, run the command again.",
 )
 @admin_options
 def start(registry: str, duration: str, as_json: bool, socket: Path) -> None:
-    """Declare an outage on every node, or change when it expires.
+    """Make every node treat a registry as down, and pull its images from the cluster instead.
 
-    With PATH, it covers only that repository and those beneath it.
+    With PATH, the outage covers only that repository and those beneath it.
     """
     seconds = named("--for", parse_outage_duration, duration)
     warn_if_ambiguous("--for", duration=duration)
@@ -105,7 +105,7 @@ def _warn_if_unused(socket: Path, scope: str) -> None:
 @click.argument("registry", metavar="REGISTRY[/PATH]")
 @admin_options
 def stop(registry: str, as_json: bool, socket: Path) -> None:
-    """End a declared outage on every node.
+    """End a registry outage that was declared with `outage start`.
 
     Wider and narrower outages that were declared separately stay in effect.
     """
@@ -129,7 +129,7 @@ def stop(registry: str, as_json: bool, socket: Path) -> None:
 @outage.command("list")
 @admin_options
 def list_outages(as_json: bool, socket: Path) -> None:
-    """List the declared outages."""
+    """List the registry outages that were declared with `outage start`."""
     response: OutagesShape = admin_get(socket, "/outages")
     if as_json:
         print_json(response)

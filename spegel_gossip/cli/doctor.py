@@ -55,7 +55,8 @@ _CHECKS = [check.value for check in Check]
     "--pull",
     is_flag=True,
     envvar="SPEGEL_GOSSIP_DOCTOR_PULL",
-    help="Also prove with test pulls on this node that containerd asks the mirror, and then the registry.",
+    help="Also run test pulls on this node, to check that containerd tries the mirror first and falls back "
+    "to the registry.",
 )
 @json_option
 @click.option(

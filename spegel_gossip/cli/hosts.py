@@ -43,7 +43,7 @@ def hosts() -> None:
     "--lenient",
     is_flag=True,
     help="For a start-up script: exit with 0 even if a hosts.toml file or the --link symlink cannot be "
-    "written, and skip a folder that another program has just created.",
+    "written. Also skip a registry's directory if another program has just created it.",
 )
 @click.option(
     "--link",
@@ -79,7 +79,7 @@ def write(lenient: bool, link: bool, **flags: object) -> None:
     "--lenient",
     is_flag=True,
     envvar="SPEGEL_GOSSIP_HOSTS_LENIENT",
-    help="Exit with 0 even if a hosts.toml file or the symlink cannot be restored.",
+    help="Exit with 0 even if the changes made by `hosts write` cannot all be undone.",
 )
 @click.option(
     "--marked-only",

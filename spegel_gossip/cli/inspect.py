@@ -192,7 +192,7 @@ def _member_note(member: MemberShape, alive: Mapping[str, str], *, local_health:
 )
 @admin_options
 def ring(key: str | None, as_json: bool, socket: Path) -> None:
-    """Show each member's share of the hash ring, or the ring owners of a digest or tag.
+    """Show the hash ring, which divides the index of the cluster's content among the nodes.
 
     The ring owners of a digest or tag track which nodes hold the content. They need not hold the content
     themselves.

@@ -59,7 +59,7 @@ def show(as_json: bool, socket: Path) -> None:
 @click.argument("file", type=click.File("rb"))
 @admin_options
 def add(file: BinaryIO, as_json: bool, socket: Path) -> None:
-    """Add the key in FILE to the running node, for decryption. Use `-` for standard input."""
+    """Let the running node also decrypt traffic with the key in FILE. Use `-` for standard input."""
     # The key is not an argument, because it would show in the process list and the shell history.
     try:
         key = decode_text(file.read(_MAX_KEY_TEXT), name=getattr(file, "name", "the input"))

@@ -74,7 +74,7 @@ COMMANDS: Final = {
     ),
     "ring": ListedCommand(
         "inspect",
-        "Show each member's share of the hash ring, or the ring owners of a digest or tag.",
+        "Show the hash ring, which divides the index of the cluster's content among the nodes.",
         "ring",
         "ring --digest nginx:1.27",
     ),

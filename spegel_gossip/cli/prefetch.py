@@ -40,7 +40,8 @@ _CREDENTIALS = (
     default="all",
     show_default=True,
     metavar="all|zone|N",
-    help="Which nodes pull the image: all, those in this node's zone, or N nodes.",
+    help="Which nodes pull the image: all nodes, the nodes in this node's zone, or N nodes spread over the "
+    "zones.",
 )
 @click.option(
     "--at-once",
@@ -53,7 +54,8 @@ _CREDENTIALS = (
     "--auth-file",
     metavar="FILE",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="Pull on this node with a login from this Docker config.json. The other nodes copy the image.",
+    help="Pull on this node with a login from this Docker config.json. The other nodes then copy the image "
+    "from the cluster.",
 )
 @click.option("--force", is_flag=True, help="Pull even on nodes whose disk seems too small.")
 # The kubectl plugin sends a Secret's logins on standard input, as JSON, and the Secret's name in this flag.
@@ -73,7 +75,7 @@ def prefetch(
     as_json: bool,
     socket: Path,
 ) -> None:
-    """Pull IMAGE onto all nodes, those in this node's zone, or N nodes spread over the zones.
+    """Pull IMAGE in advance onto all nodes, or onto the nodes that --nodes selects.
 
     Each node pulls through its own mirror, so the registry sends each blob once. Without --auth-file, only
     the credentials in containerd's own configuration are used. With it, a pod still needs its pull secret.

@@ -47,13 +47,13 @@ taint_option = click.option(
 @click.option(
     "--wait-for-warm",
     is_flag=True,
-    help="Also wait, within the timeout, until the mirror has unpacked the images that --warm selects.",
+    help="Keep the taint until the mirror has unpacked the images that --warm selects, or until the timeout.",
 )
 @click.option(
     "--keep-running",
     is_flag=True,
-    help="Until the timeout, remove the taint again if it returns. Then sleep, because a DaemonSet restarts "
-    "containers that exit.",
+    help="Until the timeout, remove the taint again if it returns. Then sleep instead of exiting, because a "
+    "DaemonSet restarts containers that exit.",
 )
 def untaint(taint: str, timeout: float, wait_for_warm: bool, keep_running: bool, **flags: object) -> None:
     """Remove this Kubernetes node's startup taint once its mirror is ready."""

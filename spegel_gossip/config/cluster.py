@@ -62,8 +62,8 @@ class ClusterSettings:
         "registry-client",
         values.each(values.parse_network),
         "CIDR",
-        "A network that a mirror in the pod network serves besides its own node. Clients in that "
-        "network can read every shared image without a login.",
+        "Also serve pulls to clients in this address range, if the mirror runs in the pod network. Those "
+        "clients can read every shared image without a login.",
         default=(),
         is_many=True,
     )
@@ -138,8 +138,8 @@ class ClusterSettings:
         "seed-hint",
         values.each(values.parse_seed_hint),
         "IP",
-        "IP address of a node that may no longer exist. It is tried as a seed while this node has no peers, "
-        "and its absence is never reported.",
+        "Like `--seed`, but for the IP address of a node that may no longer exist. The mirror tries the "
+        "address while it has no peers, and reports no problem if nothing responds.",
         default=(),
         is_many=True,
         default_text="no hints",
@@ -185,8 +185,8 @@ class ClusterSettings:
         "startup-taint",
         values.parse_taint_key,
         "KEY",
-        "Remove this taint from Kubernetes nodes that are older than `--startup-taint-timeout`. Three of the "
-        "mirrors with this setting watch the Nodes, using the pod's ServiceAccount.",
+        "Remove this taint from Kubernetes nodes that are older than `--startup-taint-timeout`. Only three "
+        "of the mirrors with this setting watch the Nodes for the taint, using their ServiceAccount.",
         default=None,
     )
     startup_taint_timeout: float = setting.define(

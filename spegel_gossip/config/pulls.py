@@ -46,13 +46,12 @@ class PullSettings:
         "resolve-policy",
         ResolvePolicies.parse,
         "REGEX=POLICY",
-        "Choose whether the registry or the cluster resolves image names that match REGEX. With POLICY "
-        "`fallback`, the cluster resolves them only during a registry outage, under a rate limit on a public "
-        "repository, and for imported or retagged images. With `login`, the pod also needs a pull secret "
-        "with which the registry has already served the image. "
-        "With `registry`, the cluster never resolves them. "
-        "With `cluster`, the cluster resolves the images that it holds, without checking credentials. The "
-        "first matching rule applies.",
+        "Choose whether the registry or the cluster resolves an image's name to a digest, for names that "
+        "match REGEX. With POLICY `fallback`, the cluster resolves a name only if the registry is down, a "
+        "public repository is rate-limited, or the image was imported or retagged on a node. `login` is like "
+        "`fallback`, but the pod also needs a pull secret with which the registry has already served the "
+        "image. With `registry`, only the registry resolves the name. With `cluster`, the cluster resolves "
+        "the images that it holds, without checking credentials. The first matching rule applies.",
         default=ResolvePolicies(),
         is_many=True,
         default_text="every image uses the `fallback` policy",
@@ -71,8 +70,8 @@ class PullSettings:
     )
     renew_manifests: bool = setting.switch(
         "renew-manifests",
-        "Let one pull in 12 hours download an image's manifests from the registry, so that the registry does "
-        "not delete the image as unused. This does not apply to Docker Hub.",
+        "Let one pull every 12 hours download an image's manifests from the registry, so that the registry "
+        "does not delete the image as unused. This does not apply to Docker Hub.",
         default=True,
         has_negative=True,
     )
@@ -106,13 +105,13 @@ class PullSettings:
     )
     hosts_link: bool = setting.switch(
         "hosts-link",
-        "With `--write-hosts`, also maintain the symbolic link that containerd 2.2 and later need to read "
-        "`hosts.toml` with their default `config_path`.",
+        "With `--write-hosts`, also maintain the symbolic link that containerd 2.2 and later need to find "
+        "`hosts.toml` if `config_path` has its default value.",
         has_negative=True,
     )
     remove_hosts_on_exit: bool = setting.switch(
         "remove-hosts-on-exit",
-        "With `--write-hosts`, remove this mirror from the `hosts.toml` files when the node stops.",
+        "With `--write-hosts`, remove this mirror from the `hosts.toml` files when the mirror exits.",
         has_negative=True,
     )
 

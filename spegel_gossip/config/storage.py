@@ -74,9 +74,9 @@ class StorageSettings:
         values.parse_free_space,
         "PERCENT|SIZE",
         "Minimum free space on containerd's disks. The mirror deletes kept layers, spare copies and warm "
-        "images to stay above this limit, also before a pull that would cross it. A percentage also applies "
-        "to inodes. The mirror never lowers a limit that you set. docs/tasks/disk-space.md explains how "
-        "unused and imported images adjust the limit.",
+        "images to keep this much free. If a pull would leave less, the mirror frees space in advance. A "
+        "percentage also applies to inodes. The mirror never lowers a limit that you set. "
+        "docs/tasks/disk-space.md explains how unused and imported images adjust the limit.",
         default=FreeSpaceFloor(percent=DEFAULT_FLOOR_PERCENT, is_soft=True),
     )
     min_copies: int = setting.define(
@@ -97,8 +97,8 @@ class StorageSettings:
     )
     warm_updates: bool = setting.switch(
         "warm-updates",
-        "When any node pulls the next version of an image that this node uses, download it from peers and "
-        "unpack it, so that its pull on this node takes almost no time.",
+        "When any node pulls the next version of an image that this node uses, download that version from "
+        "peers and unpack it. A later pull on this node then takes almost no time.",
         has_negative=True,
     )
     warm_updates_matches: tuple[re.Pattern[str], ...] = setting.define(
@@ -116,8 +116,8 @@ class StorageSettings:
         values.parse_image_patterns,
         "REGEX",
         "Keep the newest version of each matching image unpacked on this node, even if the node does not use "
-        "it. The regular expression is searched in `registry/repository`, and in `registry/repository:tag` "
-        "if it contains a colon.",
+        "it. The regular expression may match any part of `registry/repository`. An expression with a colon "
+        "is also matched against `registry/repository:tag`.",
         default=(),
         is_many=True,
     )
@@ -134,8 +134,9 @@ class StorageSettings:
         "spare-budget",
         values.parse_size,
         "SIZE",
-        "The maximum disk space for this node's spare copies (`--min-copies`) and warm images. A node that "
-        "cannot measure the file system of containerd's snapshots warms images only if this is set.",
+        "The maximum disk space for this node's spare copies (`--min-copies`) and warm images. If the mirror "
+        "cannot measure the free space for containerd's snapshots, it creates warm images only if you set "
+        "this explicitly.",
         default=None,
         default_text=f"`{DEFAULT_SPARE_BUDGET >> 30}GiB`",
     )

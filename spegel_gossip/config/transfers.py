@@ -29,9 +29,8 @@ class TransferSettings:
     )
     bypass_slow_peers: bool = setting.switch(
         "bypass-slow-peers",
-        "Continue a pull at the registry when its peers are too slow. "
-        "Turning this off saves traffic on a metered link, but a slow peer "
-        "can then delay a pull without limit.",
+        "Switch a pull from peers to the registry when the peers are too slow. Turning this off saves "
+        "traffic on a metered link, but a slow peer can then delay a pull without limit.",
         default=True,
         has_negative=True,
     )

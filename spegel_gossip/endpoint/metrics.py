@@ -42,13 +42,14 @@ DELIVERIES = Counter(
 
 RENEWALS = Counter(
     "spegel_gossip_registry_renewals",
-    "Manifest downloads that went to the registry so that it does not delete their images, by outcome.",
+    "Manifest downloads that the mirror left to the registry, by outcome. They keep the registry from "
+    "deleting an image as unused.",
     ["outcome"],
 )
 
 TAGS_REFUSED = Counter(
     "spegel_gossip_registry_tags_refused",
-    "Tag requests that the mirror declined because of --tag-policy, by policy.",
+    "Requests to resolve a tag that the mirror left to the registry because of --tag-policy, by policy.",
     ["policy"],
 )
 
@@ -68,8 +69,9 @@ PROBES = Counter(
 
 TEST_PULLS = Counter(
     "spegel_gossip_registry_test_pulls",
-    "Pulls of a random digest with which containerd confirms an outage, by result. containerd counts each as "
-    "a failed pull. After `unknown_status` or `unclear`, the registry counts as up.",
+    "Test pulls that the mirror ran through containerd to confirm a registry outage, by result. Each asks "
+    "for a random digest, so containerd counts it as failed. If the result is `unknown_status` or `unclear`, "
+    "the mirror assumes that the registry is up.",
     ["result"],
 )
 

@@ -51,7 +51,7 @@ SOURCE_SWITCHES = Counter(
 
 MISSES = Counter(
     "spegel_gossip_directory_misses",
-    "Times that a peer returned 404 for a blob that it was said to have.",
+    "Times that a peer returned 404 for a blob that this node expected it to have.",
     ["outcome"],
 ).labels("reported")
 
@@ -84,14 +84,14 @@ FETCHES = Counter(
 
 LEASES = Counter(
     "spegel_gossip_lookup_leases",
-    "Download coordination events on this node, by type, such as granting a lease to fetch a blob from the "
-    "upstream registry or assigning a peer as a source.",
+    "Events in the downloads that this node coordinates, by type. For example, it permits a node to fetch a "
+    "blob from the registry, or sends that node to a peer.",
     ["what"],
 )
 
 LEASES_HELD = Gauge(
     "spegel_gossip_lookup_leases_held",
-    "Active fetch leases (downloads from upstream registries) that this node tracks as a ring owner.",
+    "Active leases that this node tracks. A lease permits one node to download a blob from the registry.",
 )
 
 REQUESTS_WAITING = Gauge(
@@ -101,7 +101,7 @@ REQUESTS_WAITING = Gauge(
 
 PULL_TRANSITIONS = Counter(
     "spegel_gossip_transfer_pull_transitions",
-    "State changes of pulls that consider switching from their peers to the registry, by reason.",
+    "Decisions about whether a pull downloads from peers or from the registry, by reason.",
     ["reason"],
 )
 

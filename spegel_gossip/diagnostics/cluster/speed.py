@@ -61,8 +61,8 @@ PULL_BYTES = Counter(
 )
 TIME_RATIO = Gauge(
     "spegel_gossip_peer_pull_time_ratio",
-    "Duration of pulls from peers, divided by the duration for the same images from the registry. Only one "
-    "node exports this metric.",
+    "Duration of pulls from peers, divided by the duration of pulls of the same images from the registry. "
+    "Only one node exports this metric.",
     ["size"],
 )
 

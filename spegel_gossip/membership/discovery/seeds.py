@@ -21,7 +21,10 @@ from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.cluster_domain import in_cluster_domain
 
-SEEDS = Gauge("spegel_gossip_discovery_seeds", "Seed addresses found by the latest discovery round.")
+SEEDS = Gauge(
+    "spegel_gossip_discovery_seeds",
+    "Addresses through which to join the cluster, as found by the latest discovery round.",
+)
 FAILURES = Counter(
     "spegel_gossip_discovery_failures",
     "Failed queries to DNS or the API server for addresses through which to join the cluster.",

@@ -27,18 +27,18 @@ _COUNTER_HELP = {
     "probes_acked": "Probes that the target acknowledged directly over UDP.",
     "probes_acked_by_relay": "Probes that the target acknowledged through another member.",
     "probes_acked_by_tcp": "Probes that the target acknowledged over the TCP fallback.",
-    "probes_failed": "Probes that were not acknowledged, so that the target was suspected.",
+    "probes_failed": "Probes that got no response, which made this node suspect the target of failure.",
     "indirect_probes": "Requests sent to other members to ping an unresponsive target.",
     "relayed_pings": "Pings sent on behalf of other members.",
-    "relays_refused": "Indirect probe requests dropped because too many were in progress.",
+    "relays_refused": "Requests from peers to ping a member, dropped because too many were in progress.",
     "missed_nacks": "Times that a member did not reply when asked to ping an unresponsive target.",
     "tcp_pings": "Pings sent over TCP after a UDP ping timed out.",
     "tcp_pings_answered": "Pings over TCP that got a response.",
     "ex_member_probes": "Pings sent to dead members to detect a healed partition.",
     "suspicions": "Times that a member became suspected of having failed.",
     "confirmations": "Times that an already suspected member was also reported as suspect by another member.",
-    "refutations": "Times that this node refuted a suspicion or other wrong report about itself.",
-    "deaths_declared": "Members that this node declared dead after a suspicion timed out.",
+    "refutations": "Times that this node corrected a wrong report about itself, such as that it had failed.",
+    "deaths_declared": "Unresponsive members that this node declared dead after a timeout.",
     "name_conflicts": "Other processes found to be using this node's name.",
     "members_refused": "New members rejected because the member table was full.",
     "push_pulls": "Member table exchanges (push-pulls) that this node started.",
@@ -95,7 +95,7 @@ class GossipCollector(Collector):
         )
         yield GaugeMetricFamily(
             "spegel_gossip_swim_local_health",
-            "Lifeguard local health score: 0 is healthy, 7 is overloaded.",
+            "This node's estimate of its own health (the Lifeguard score): 0 is healthy, 7 is overloaded.",
             value=status.local_health,
         )
         yield GaugeMetricFamily(

@@ -48,12 +48,13 @@ WARM_IMAGES = Gauge(
 )
 WARMING = Gauge(
     "spegel_gossip_warming",
-    "1 while this node looks for images to warm, or has some left to unpack; otherwise 0.",
+    "1 while this node is looking for images to unpack in advance, or has not yet unpacked them all; "
+    "otherwise 0.",
 )
 WARMINGS = Counter(
     "spegel_gossip_warmings", "Attempts to download and unpack an image ahead of its pull.", ["outcome"]
 )
-WARM_PULLS = Counter("spegel_gossip_warm_pulls", "Pulls that found their image warm.")
+WARM_PULLS = Counter("spegel_gossip_warm_pulls", "Pulls of an image that the mirror had unpacked in advance.")
 
 WARMING_INTERVAL: Final = 1.0
 

@@ -49,11 +49,9 @@ log = structlog.get_logger(__name__)
 
 RELEASED_BYTES = Counter(
     "spegel_gossip_released_layer_bytes",
-    "Size of the retained layers that were deleted to stay within the disk limits.",
+    "Size of the layers that the mirror had kept for peers, but deleted to stay within its disk limits.",
 )
-Gauge(
-    "spegel_gossip_ballast_bytes", "Always 0. Release 0.11.0 reported a file with which it filled the disk."
-)
+Gauge("spegel_gossip_ballast_bytes", "Unused and always 0. Kept for existing dashboards.")
 
 REVIEW_INTERVAL: Final = 1.0
 """Seconds between measurements. The mirror must free space before the kubelet's next check, every 10 s."""
