@@ -159,7 +159,7 @@ _LENIENT: Final = _switch("--lenient", "Exit with 0 even if a file cannot be wri
 
 
 @click.command("new", cls=Command)
-@click.option("--output", type=click.Path(), metavar="FILE", help="Write it to a new file here.")
+@click.option("--output", type=click.Path(), metavar="FILE", help="Write the key to a new local file.")
 @click.pass_context
 def _new_key(ctx: click.Context, output: str | None) -> None:
     """Generate a key and print it."""
@@ -226,7 +226,8 @@ def _prefetch(
     """Pull an image onto nodes in advance.
 
     The Secret and the Nodes are read with your rights. A Secret without a namespace is in the context's
-    namespace. Pods still need their own. Ctrl-C cancels the prefetch. The exit code is 1 if any node fails.
+    namespace. Pods still need their own pull secret. Ctrl-C cancels the prefetch.
+    The exit code is 1 if any node fails.
     """
     from kubectl_spegel_gossip import session
     from kubectl_spegel_gossip.node_selection import select_nodes
@@ -282,10 +283,11 @@ COMMANDS: Final = (
         "of the images that it holds. The registry checks neither tags nor logins for them.",
         Forwarded(
             "outage start",
-            "Declare an outage, or change when it expires.\n\nWith PATH, it covers only that repository and "
+            "Make all nodes treat a registry as down.\n\nRun the command again to change when the outage "
+            "expires. With PATH, the outage covers only that repository and "
             "those beneath it.",
             _argument("REGISTRY[/PATH]"),
-            _option("--for", "DURATION", "Time until it expires.  [default: 1h]"),
+            _option("--for", "DURATION", "Time until the outage expires.  [default: 1h]"),
             _JSON,
             examples=["outage start ghcr.io --for 30m", "outage start ghcr.io/team/app"],
             prints_context=True,
@@ -347,7 +349,7 @@ COMMANDS: Final = (
     _group(
         "keyring",
         "Generate cluster keys, and list those in use.\n\nThe chart reads the keys from a Secret, so rotate "
-        "them by editing it.",
+        "them by editing that Secret.",
         _new_key,
         _add_key,
         Forwarded("keyring list", "List the fingerprints of a node's keys.", _JSON, prints_node=True),

@@ -69,7 +69,7 @@ def target_options() -> list[click.Parameter]:
             "-n",
             "--namespace",
             metavar="NAME",
-            help="The release's namespace, which is found if omitted. For `why`, the pod's.",
+            help="The release's namespace, detected by default. For `why`, the pod's namespace.",
             shell_complete=completer(_namespaces),
         ),
         _TargetOption(
