@@ -1,7 +1,8 @@
 """Pulls through CRI from a far registry, with TLS, tokens, a redirect to a CDN, and real packet delay.
 
-Four nodes pull an ordinary image. A part's name ends in its contestant: `no_mirror`, `spegel`, `ours`,
-`cluster` for this checkout with that policy, or `before` for the checkout at $BEFORE.
+Four nodes pull an image with ordinary layer sizes. Its bytes are random, so that unpacking on shared cores
+does not hide the round trips. A part's name ends in its contestant: `no_mirror`, `spegel`, `ours`, `cluster`
+for this checkout with that policy, or `before` for the checkout at $BEFORE.
 
 - `pulls_20`, `pulls_80`: the everyday pulls, with the registry that many milliseconds away.
 - `lossy`: the registry is 80 ms away. Two nodes are 10 ms from the others, and that link loses 2 % of its
@@ -57,8 +58,8 @@ class Scene:
         self._began_at: dict[Node, float] = dict.fromkeys(lab.nodes, -math.inf)
 
     def publish(self, repository: str, version: int = 1) -> Release:
-        base = shapes.layers(repository, LAYERS[:-UPDATED_LAYERS])
-        own = shapes.layers(f"{repository} {version}", LAYERS[-UPDATED_LAYERS:])
+        base = shapes.layers(repository, LAYERS[:-UPDATED_LAYERS], shapes.RANDOM_BYTES)
+        own = shapes.layers(f"{repository} {version}", LAYERS[-UPDATED_LAYERS:], shapes.RANDOM_BYTES)
         image = images.index_of({"amd64": images.image_of([*base, *own], repository, "amd64")})
         reused = sum(blob.size for blob, _ in base) if version > 1 else 0
         reference = self.lab.registry.push(image, f"bench/{repository}", f"v{version}")
@@ -122,7 +123,7 @@ def far_registry(milliseconds: int, *, is_lossy: bool) -> Iterator[Lab]:
             stack.enter_context(site_link(lab, *sites, megabits=MEGABITS, round_trip=0.01, loss=0.02))
         for site in sites:
             stack.enter_context(
-                site_link(lab, site, "br2", megabits=MEGABITS, round_trip=milliseconds / 1000)
+                site_link(lab, site, "br2", megabits=MEGABITS, round_trip=milliseconds / 1000, has_tso=True)
             )
         yield lab
 

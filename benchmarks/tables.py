@@ -12,8 +12,9 @@ from pathlib import Path
 from statistics import median
 from textwrap import fill
 
-from benchmarks import chart
+from benchmarks import chart, shapes
 from benchmarks.harness import ROOT
+from benchmarks.rollouts import NODES
 from benchmarks.saved import NotSavedError, Results
 
 PAGES = (ROOT / "README.md", ROOT / "docs" / "performance.md", ROOT / "benchmarks" / "README.md")
@@ -34,6 +35,10 @@ UPDATE_COLUMNS = {
     "ours": "with `warmUpdates`",
 }
 WAIT = "wait, pulls"
+FAR_COLUMNS = {**CONTESTANTS, "cluster": "with the policy `cluster`"}
+
+WIDE_RANGE = 1.5
+"""A time shows its range if the slowest round took this many times as long as the fastest."""
 
 Rows = Iterator[Sequence[str]]
 
@@ -51,6 +56,20 @@ def spread(values: Sequence[float], digits: int = 2) -> str:
     return middle if low == high else f"{middle} ({low}\N{EN DASH}{high})"
 
 
+def with_wide_range(values: Sequence[float], digits: int = 1) -> str:
+    """Return the median, with the range if the median alone would mislead."""
+    if max(values) >= WIDE_RANGE * min(values):
+        return spread(values, digits)
+    return f"{median(values):.{digits}f}"
+
+
+def _timed(saved: Results, benchmark: str, part: str, seconds: str, copies: str) -> str:
+    times = saved.values(benchmark, part, seconds)
+    digits = 2 if median(times) < 1 else int(median(times) < 20)
+    shown = f"{round(saved.median(benchmark, part, copies), 1):g}"
+    return f"{with_wide_range(times, digits)} s, {shown} {'copy' if shown == '1' else 'copies'}"
+
+
 def comparison(saved: Results, benchmark: str, prefix: str, name: str, digits: int = 2) -> list[str]:
     """Return one cell for each contestant. Only mirrors have a figure for a mirror's cost."""
     has_baseline = not re.search(r"per GB|mirrors|MiB", name)
@@ -66,9 +85,7 @@ def comparison(saved: Results, benchmark: str, prefix: str, name: str, digits: i
 def headline(saved: Results) -> Rows:
     def cell(benchmark: str, part: str, prefix: str, node: str = "") -> str:
         name = "registry copies" if benchmark == "uneven" else "copies"
-        seconds, copies = (saved.median(benchmark, part, prefix + one) for one in (f"{node}seconds", name))
-        shown = f"{round(copies, 1):g}"
-        return f"{seconds:.{int(seconds < 20)}f} s, {shown} {'copy' if shown == '1' else 'copies'}"
+        return _timed(saved, benchmark, part, f"{prefix}{node}seconds", prefix + name)
 
     yield "case", *COLUMNS
     for title, benchmark, part, prefix in (
@@ -81,7 +98,17 @@ def headline(saved: Results) -> Rows:
             *("rollouts", "slow-", "held, "),
         ),
         (
-            "**A fast registry.** Three nodes pull a new image of 160 MB, each at 1 Gbit/s.",
+            "**A far registry,** 80 ms away. One node pulls an image of 16 MB that a peer has.",
+            *("far", "pulls_80-", "held, "),
+        ),
+        ("**A new image** from that registry, on four nodes at once.", "far", "pulls_80-", "herd, "),
+        (
+            "**`imagePullPolicy: Always`** with that registry. The node already has the image.",
+            *("far", "pulls_80-", "always, "),
+        ),
+        (
+            "**A fast registry.** Three nodes pull a new image of 160 MB, each at 1 Gbit/s. Unpacking on the "
+            "two shared cores takes most of the time.",
             *("gigabit", "", "cold, "),
         ),
         (
@@ -126,8 +153,35 @@ def aims(saved: Results) -> Rows:
         yield title, *comparison(saved, "gigabit", "", name, digits)[1:], aim
 
 
-def _timed(saved: Results, benchmark: str, part: str, seconds: str, copies: str) -> str:
-    return f"{saved.median(benchmark, part, seconds):.1f} ({saved.median(benchmark, part, copies):.2f})"
+def _far_rows(saved: Results, prefix: str, titles: dict[str, str], columns: dict[str, str]) -> Rows:
+    yield "case", *columns.values()
+    for case, title in titles.items():
+        names = f"{case}, seconds", f"{case}, copies"
+        yield title, *(_timed(saved, "far", f"{prefix}-{one}", *names) for one in columns)
+
+
+@table
+def far(saved: Results, milliseconds: int = 80) -> Rows:
+    titles = {
+        "held": "a peer holds the image",
+        "new": "a new image, on one node",
+        "small layers": "two new small layers, on one node",
+        "herd": "a new image, on four nodes at once",
+        "update": "a rolling update of two small layers on four nodes, with the waits added up",
+        "always": "`imagePullPolicy: Always`, with the image on the node",
+    }
+    return _far_rows(saved, f"pulls_{milliseconds}", titles, FAR_COLUMNS)
+
+
+@table
+def far_20(saved: Results) -> Rows:
+    return far(saved, 20)
+
+
+@table
+def lossy(saved: Results) -> Rows:
+    titles = {"held": "a peer across the link holds the image", "herd": "all four pull a new image"}
+    return _far_rows(saved, "lossy", titles, CONTESTANTS)
 
 
 @table
@@ -173,7 +227,7 @@ def warm(saved: Results) -> Rows:
     for case in ("one_by_one", "two_waves", "three_images"):
         yield (
             UPDATES[case],
-            *(f"{saved.median('updates', f'{case}-{one}', WAIT):.2f}" for one in UPDATE_COLUMNS),
+            *(with_wide_range(saved.values("updates", f"{case}-{one}", WAIT), 2) for one in UPDATE_COLUMNS),
         )
     yield "the first wave alone", *cells(UPDATES, "first wave, pulls")
     yield "copies", *cells(UPDATES, "copies")
@@ -421,8 +475,13 @@ def overhead(saved: Results) -> str:
             ("cost", "warm-", reader),
         )
     ]
-    new_ours = saved.median("gigabit", "ours", "cold, CPU seconds per GB")
-    new_spegel = saved.median("gigabit", "spegel", "cold, CPU seconds per GB")
+
+    def new_image(name: str) -> str:
+        gigabytes = NODES * sum(shapes.LAYERS) / 1e9
+        fast = saved.median("gigabit", name, "cold, CPU seconds per GB")
+        slow = saved.median("rollouts", f"slow-{name}", "cold, CPU seconds of all mirrors") / gigabytes
+        return f"{fast:.0f} to {slow:.0f}"
+
     roll_outs = ("gigabit", ""), ("rollouts", "slow-"), ("rollouts", "fast-")
     ours, spegel = (
         max(max(saved.values(benchmark, case + one, "peak MiB")) for benchmark, case in roll_outs)
@@ -431,8 +490,9 @@ def overhead(saved: Results) -> str:
     return (
         f"Copying an image from a peer takes {min(ratios):.1f} to {max(ratios):.1f} times Spegel's CPU time, "
         "depending on the links and on how many nodes read at once. "
-        f"A new image takes {new_ours:.1f} CPU seconds per GB, which is {new_ours / new_spegel:.1f} times "
-        "Spegel's, because Spegel leaves those bytes to the registry. In a roll-out, a mirror's "
+        f"A new image takes {new_image('ours')} CPU seconds per GB: least with the fast registry, and most "
+        f"with the slow registry. Spegel takes {new_image('spegel')}, because it leaves those bytes to the "
+        "registry. In a roll-out, a mirror's "
         f"resident memory peaks at {ours:.0f} MiB, against {spegel:.0f} MiB."
     )
 

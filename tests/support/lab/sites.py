@@ -18,6 +18,9 @@ LARGEST_MTU = 65_000
 
 _TUNSETIFF = 0x400454CA
 _TAP_WITHOUT_HEADER = 0x0002 | 0x1000
+_VNET_HEADER = 0x4000
+_TUNSETOFFLOAD = 0x400454D0
+_CHECKSUM_AND_TSO = 0x01 | 0x02 | 0x04
 
 
 class SiteLink:
@@ -37,7 +40,7 @@ class SiteLink:
         while not self.is_stopped:
             timeout = max(0.001, in_flight[0][0] - time.monotonic()) if in_flight else 0.1
             for tap in select.select(list(self._other), [], [], timeout)[0]:
-                frame = os.read(tap, 1 << 16)
+                frame = os.read(tap, 1 << 17)
                 if self._rng.random() >= self._loss:
                     in_flight.append((time.monotonic() + self._delay, self._other[tap], frame))
             while in_flight and in_flight[0][0] <= time.monotonic():
@@ -68,10 +71,17 @@ def own_bridge(lab, bridge, names):
 
 
 @contextmanager
-def site_link(lab, one, other, *, megabits, round_trip, loss=0.0):
-    """Join two bridges. No frame passes from one link to another, so links may form a triangle."""
+def site_link(lab, one, other, *, megabits, round_trip, loss=0.0, has_tso=False):
+    """Join two bridges. No frame passes from one link to another, so links may form a triangle.
+
+    With `has_tso`, one frame carries many TCP segments. Like a large MTU, that keeps the thread from limiting
+    the rate, but slow start still counts ordinary segments.
+    """
     switch = Namespace(lab.network, "sw", "")
-    with _tap(switch, one, other, megabits) as near, _tap(switch, other, one, megabits) as far:
+    with (
+        _tap(switch, one, other, megabits, has_tso) as near,
+        _tap(switch, other, one, megabits, has_tso) as far,
+    ):
         link = SiteLink(near, far, round_trip / 2, loss)
         thread = threading.Thread(target=link.run)
         thread.start()
@@ -88,12 +98,15 @@ def set_mtu(lab, namespace, short_name, mtu):
 
 
 @contextmanager
-def _tap(switch, bridge, towards, megabits):
+def _tap(switch, bridge, towards, megabits, has_tso):
     name = f"tap-{bridge}-{towards}"
     with switch.entered():
         tap = os.open("/dev/net/tun", os.O_RDWR | os.O_CLOEXEC)
     try:
-        fcntl.ioctl(tap, _TUNSETIFF, struct.pack("16sH22x", name.encode(), _TAP_WITHOUT_HEADER))
+        flags = _TAP_WITHOUT_HEADER | (_VNET_HEADER if has_tso else 0)
+        fcntl.ioctl(tap, _TUNSETIFF, struct.pack("16sH22x", name.encode(), flags))
+        if has_tso:
+            fcntl.ioctl(tap, _TUNSETOFFLOAD, _CHECKSUM_AND_TSO)
         run("ip", "-n", switch.name, "link", "set", name, "master", bridge, "mtu", str(LARGEST_MTU), "up")
         run("ip", "-n", switch.name, "link", "set", name, "type", "bridge_slave", "isolated", "on")
         rate = ("rate", f"{megabits}mbit", "burst", "256kb", "latency", "50ms")
