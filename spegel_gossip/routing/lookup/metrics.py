@@ -27,7 +27,7 @@ RECORDS = Gauge(
 )
 ADVERTISED = Gauge(
     "spegel_gossip_directory_advertised",
-    "Digests, tags and metadata entries that this node advertises to the cluster.",
+    "Entries that this node advertises: digests, tags, and metadata such as a tag's latest digest.",
 )
 RING_MEMBERS = Gauge(
     "spegel_gossip_ring_members",
