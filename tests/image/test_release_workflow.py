@@ -102,7 +102,7 @@ def test_both_images_and_the_chart_are_pushed(registry, tmp_path):
     published = f"oci://{registry}/example/charts/spegel-gossip --version $VERSION"
     values = "--set cluster.key.existingSecret=key,prometheusRule.enabled=true"
     rendered = shell(f"helm template {published} {values}", logged_in)
-    assert set(re.findall(r'image: (?:!!str )?"?([^\s"]+)', rendered)) == {
+    assert set(re.findall(r'image: (?:!!str )?"?([^\s",]+)', rendered)) == {
         f"{registry}/example/spegel-gossip:{__version__}"
     }
     texts = [rendered]
