@@ -2,6 +2,13 @@
 
 The answer has two inputs: the rates that the pull would get with no mirror, and the seconds that count
 against its deadline. This module chooses both, and `schedule` does the arithmetic.
+
+All requests of a pull share one deadline, so that each layer does not add a new delay. Time spent waiting for
+the node's own containerd does not count, because a slow disk is just as slow with no mirror.
+
+A slow node bases its deadline on its own best rate only if it has tried a registry, and was slow there too.
+If the registry's rate is known, at least two sources must also have far more of a layer than the node has
+been able to receive. With only one such source, the slow link could be the source's.
 """
 
 from __future__ import annotations

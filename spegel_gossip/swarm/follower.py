@@ -7,6 +7,13 @@ them to other followers. No pull depends on it, so it may be slow, or stop at an
 - No pull gets the follower as a source until the follower has the whole blob.
 - It gets no pieces while its own node is pulling, or while its source is sending to a pull. That wait is
   bounded, because a node may never be free of pulls.
+
+A follower that has the whole blob is an ordinary holder, and pulls may get it as a source. A small image has
+a short deadline. If several holders hang, its pull reaches that deadline while trying them, and switches to
+the registry.
+
+Followers relay nothing with `--no-swarm`, or if containerd's content directory is not mounted. They all read
+directly from the first holders, whose uploads are limited by `--max-uploads`.
 """
 
 from __future__ import annotations

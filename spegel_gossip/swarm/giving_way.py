@@ -5,6 +5,9 @@ short wait, and never cause a download. `History.slowness` compares the rates.
 
 The node also waits before it becomes its zone's gateway. While other layers arrive, waiting costs nothing,
 so a layer may wait for `MAX_PATIENCE`. Small blobs, and pulls under `STEP_BYTES`, never wait.
+
+Authenticating to a far registry can take the faster nodes longer than this wait, so the slow node may get the
+lease anyway. A longer wait would prevent that, but would delay pulls of images that no other node wants.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 The best rate counts, as in BBR, because a measurement is a lower bound: a slow node, a queue or a slow spell
 all lower it. For the same reason, the shortest latency counts. Nodes merge their tables whenever they
 exchange a pull's report. Messages carry ages instead of times, because the nodes' clocks may differ.
+
+A longer latency may include authentication or TCP's slow start. The node saves its table in `rates.json`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,13 @@
-"""One member's swarm: it takes requests, messages, store events and the time, and updates each `Fetch`."""
+"""One member's swarm: it takes requests, messages, store events and the time, and updates each `Fetch`.
+
+The swarm serves only containerd's requests for a whole blob, or for the rest of a blob. Requests for a
+bounded range, and requests from other clients, never get a lease. For those requests, the mirror tries a few
+holders in turn, within a fixed timeout.
+
+Manifests and tiny blobs are always read from a holder, and never in pieces.
+
+With `--no-swarm`, a node asks no owner for sources or a lease. It looks up the holders, and reads from one.
+"""
 
 from __future__ import annotations
 

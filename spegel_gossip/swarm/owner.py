@@ -3,6 +3,14 @@
 All of its state comes from the nodes' periodic reports and expires without them, so any owner can take over.
 An *entry point* is a node through which a blob enters a zone: a holder, a lease holder, or the one reader
 that reads from another zone.
+
+A *site* is a group of nodes whose distances from the owner agree within `SITE_RADIUS`, such as a data centre.
+A reader gets its sources from the nearest site that has the blob. If those sources fail or are too slow, the
+reader gets sources from farther sites.
+
+The reader that reads from another zone is its zone's *gateway*. A site with three zone labels has three
+gateways, so it reads a blob from another site three times. One gateway for the whole site would save that
+traffic, but a slow gateway would delay all three zones.
 """
 
 from __future__ import annotations

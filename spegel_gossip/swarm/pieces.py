@@ -5,6 +5,9 @@ delivers fewer pieces without being diagnosed. The source suggests the wanted pi
 which spreads an entry point's uplink over different pieces (BitTorrent's super-seeding).
 
 A set of pieces is an integer in which bit N stands for piece N.
+
+If a piece takes far longer than usual, the reader requests it from another source, so that one slow link
+cannot block containerd.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 `estimate` says how long that is. Only a pull's own methods change its fields, and only `_move` changes
 its state.
+
+A lost trial postpones the next trial instead of ruling it out, because a slow registry may recover.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Groups containerd's requests into pulls, and connects each pull with its registry's ring owner."""
+"""Groups containerd's requests into pulls, and connects each pull with its registry's ring owner.
+
+If no owner responds, a node grants the turns for its own pulls.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """The states of a pull, and the reasons for which it changes them.
 
-docs/internals/late-pulls.md#the-states-of-a-pull shows `TRANSITIONS`, and a test keeps the two equal.
+A pull starts in `READING`. `TRANSITIONS` lists every change of state. docs/internals/late-pulls.md explains
+the design.
 """
 
 from __future__ import annotations
@@ -42,7 +43,14 @@ class Reason(StrEnum):
     TRIAL_LOST = auto()
     TRIAL_WON = auto()
     MEASURED = auto()
+    """The registry is faster, but its rate gives a deadline that lets the pull stay with its peers.
+
+    This can undo `TRIAL_WON`, because a manifest can win a trial before the image's size is known.
+    """
+
     LAST_RESORT = auto()
+    """The peers have stopped sending, so the pull uses a registry at which it will probably fail."""
+
     STOPPING = auto()
 
 

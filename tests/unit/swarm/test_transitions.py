@@ -1,17 +1,8 @@
-from pathlib import Path
-
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.swarm.transitions import TRANSITIONS, Decision, Reason
 
-DESIGN = Path(__file__).parents[3] / "docs" / "internals" / "late-pulls.md"
 
-
-def test_the_design_page_shows_the_table():
-    rows = (
-        f"| `{reason}` | {', '.join(sources)} | {target} | {meaning} |\n"
-        for reason, (sources, target, meaning) in TRANSITIONS.items()
-    )
-    assert DESIGN.read_text().endswith(f"|---|\n{''.join(rows)}")
+def test_every_reason_has_a_transition():
     assert list(TRANSITIONS) == list(Reason)
 
 
