@@ -1,9 +1,10 @@
 # Values that also exist in Spegel's chart have the same name and meaning. spegel-values.yaml covers the others.
-# A null value selects the program's default, listed in docs/reference/settings.md. An empty section keeps its defaults.
+# Where this file has null, the program's default applies (docs/reference/settings.md). An empty section keeps its
+# defaults.
 
 image:
-  # -- The repository of the mirror's image. The default is not published yet, so scripts/install builds an image and
-  # sets this value.
+  # -- The repository of the mirror's image. No image is published at the default yet, so you need your own build
+  # (docs/install/image.md).
   repository: ghcr.io/spegel-gossip/spegel-gossip
   # -- The pull policy of the mirror's own image.
   pullPolicy: IfNotPresent
@@ -25,7 +26,8 @@ fullnameOverride: ""
 namespaceOverride: ""
 
 namespace:
-  # -- Render the Namespace with `namespace.labels`, for `kubectl apply`. Helm's --create-namespace sets no labels.
+  # -- Include a Namespace object with `namespace.labels` in the chart's output. Use this if you install with `helm
+  # template` and `kubectl apply`.
   create: false
   # -- Labels for the rendered Namespace. Pod Security must allow hostNetwork and hostPath volumes.
   labels:
@@ -44,19 +46,19 @@ serviceAccount:
 # kube-proxy, and can serve the CNI's own image. See docs/security.md before you disable this.
 hostNetwork: true
 
-# -- The path of the node's resolv.conf, which lets the mirror look up registries as containerd does. Needs hostNetwork.
-# If empty, the mirror uses the cluster's DNS.
+# -- The path of the node's resolv.conf. With `hostNetwork`, the mirror resolves the host names of registries through
+# the DNS servers in this file, as containerd does. If the path is empty, the mirror uses the cluster's DNS.
 nodeResolvConf: /etc/resolv.conf
 
 service:
   registry:
-    # -- The port on 127.0.0.1 where the mirror serves containerd. PyTorch also defaults to 29500: see
-    # deploy/training-ports.yaml.
+    # -- The port on 127.0.0.1 where the mirror serves containerd. Change it if you run PyTorch on the host network,
+    # because `torchrun` needs the same port by default (docs/tasks/network.md#if-you-run-pytorch-on-the-host-network).
     port: 29500
   router:
     # -- The UDP and TCP port for traffic between mirrors, on the node's address.
     port: 29501
-    # -- Annotations for the headless Service through which the nodes find each other.
+    # -- Annotations for the headless Service through which the mirrors find each other.
     annotations: {}
   metrics:
     # -- The port for metrics, health probes and the status page, on the node's address and 127.0.0.1.
@@ -64,43 +66,44 @@ service:
     # -- Annotations for the Service that exposes the metrics.
     annotations: {}
   cleanup:
-    # -- The port on which a cleanup pod reports that its node is clean.
+    # -- A port that is used only during the uninstall. A Job connects to the cleanup pods on this port to check that
+    # they have finished.
     port: 29503
 
 cluster:
-  # -- The cluster's name. Clusters that share a network need different names or different keys. scripts/install
-  # generates a name for a new cluster.
+  # -- A name for this installation's group of mirrors. Only mirrors with the same name join each other. Give each
+  # Kubernetes cluster on a network its own name, so that their mirrors stay separate.
   name: null
   key:
-    # -- An existing Secret with the cluster keys, which the mirrors use to authenticate each other. Required when
-    # rendering without cluster access (Argo CD, helm template). If empty, the chart generates a key at installation and
-    # keeps it.
+    # -- An existing Secret with the cluster key, a shared secret with which the mirrors authenticate each other. If you
+    # name no Secret, the chart generates a key and reuses it in upgrades. With Argo CD or `helm template`, you must
+    # name a Secret.
     existingSecret: ""
-    # -- The entry of the Secret that holds the cluster keys.
+    # -- The entry of the Secret that holds the cluster key.
     secretKey: key
-  # -- Disable authentication: anyone who can reach the peer port is trusted. If existingSecret is also set, nodes
-  # accept both authenticated and unauthenticated traffic, so you can add a key in a rolling update
-  # (docs/tasks/keys.md).
+  # -- Accept unauthenticated traffic between mirrors. Anyone who can reach `service.router.port` is trusted, even if
+  # you also set a cluster key (docs/tasks/keys.md#migrating-from-plaintext).
   plaintext: false
 
 discovery:
-  # -- How mirrors find each other: `dns` resolves the headless Service, `kubernetes` also watches its EndpointSlices,
-  # and `static` uses only `seeds`.
+  # -- How mirrors find each other: `dns` resolves the name of the chart's headless Service, `kubernetes` also watches
+  # that Service's EndpointSlices, and `static` uses only `discovery.seeds`.
   kind: dns
-  # -- Additional addresses through which a mirror joins the cluster, as HOST or HOST:PORT.
+  # -- Addresses of running mirrors, as HOST or HOST:PORT. A new mirror contacts them to find its peers.
   seeds: []
-  # -- IP addresses of long-lived nodes, through which a new node joins before cluster DNS works there. Outdated
-  # addresses are harmless. scripts/install sets the hints unless you do. Hints work only with hostNetwork and without
-  # cluster.plaintext.
+  # -- IP addresses of long-lived nodes. The mirror on a new node contacts them to find its peers before cluster DNS
+  # works on that node. Outdated addresses are harmless. Requires `hostNetwork: true` and `cluster.plaintext: false`.
   seedHints: []
-# -- The cluster's DNS domain. With the default, each pod reads the real domain from its resolv.conf.
+# -- The Kubernetes cluster's DNS domain. You rarely need to set it, because each pod replaces `cluster.local.` with the
+# domain in its own resolv.conf.
 clusterDomain: cluster.local.
 
-# -- The topology zone. Kubernetes 1.35 and later copy the zone from the Node to a label of the pod.
+# -- Put all mirrors in this one topology zone. A mirror prefers to download from peers in its own zone
+# (docs/tasks/zones.md).
 # @default -- the pod's label `topology.kubernetes.io/zone`
 zone: ""
-# -- Read the zone from the Node's label at startup, for Kubernetes before 1.35. Grants `get` on Nodes.
-# scripts/install turns this on if the nodes are in several zones.
+# -- Have each mirror read its zone from its Node's label at startup. Use this before Kubernetes 1.35, where pods do not
+# inherit that label. Grants `get` on Nodes.
 zoneFromNode: false
 
 spegelGossip:
@@ -111,18 +114,18 @@ spegelGossip:
   # -- URLs of the registries to mirror.
   # @default -- all registries
   mirroredRegistries: []
-  # -- Regular expressions for images that the mirrors must not share.
+  # -- Regular expressions for images that the mirrors must not share. An expression may match any part of
+  # `registry/repository:tag`.
   registryFilters: []
-  # -- Rules for whether the registry or the mirrors resolve an image's name to a digest, as
-  # REGEX=fallback|login|registry|cluster. The first match wins (docs/tasks/policies.md).
-  # @default -- `fallback` for every image
+  # -- Rules for when the mirrors may resolve an image's name to a digest in place of the registry, as `REGEX=POLICY`.
+  # docs/tasks/policies.md explains the four policies.
+  # @default -- the policy `fallback`: only when the registry cannot resolve the name
   resolvePolicies: []
-  # -- Rules for when the mirrors may resolve a tag without asking the registry, as REGEX=never|cluster|fresh:TTL. The
-  # first match wins.
-  # @default -- none, so resolvePolicies decides
+  # -- Exceptions to `resolvePolicies` for particular tags. For example, `:nightly$=fresh:10m` lets the mirrors reuse
+  # the digest of a `nightly` tag for ten minutes without asking the registry (docs/tasks/policies.md#tag-policies).
   tagPolicies: []
-  # -- Let one pull every 12 hours download an image's manifests from the registry, so that the registry does not delete
-  # the image as unused.
+  # -- Show the registry that an image is still in use, because some registries delete images that nobody downloads.
+  # Once in 12 hours, one of the nodes that pull the image gets its manifests from the registry instead of from peers.
   renewManifests: null
   # -- The registry to assume if a request names no registry, as with clients other than containerd.
   defaultRegistry: null
@@ -132,41 +135,45 @@ spegelGossip:
   containerdNamespace: null
   # -- containerd's config_path, the directory of hosts.toml files. Separate several directories with colons.
   containerdRegistryConfigPath: /etc/containerd/certs.d
-  # -- containerd's root directory. The pod mounts the content store read-only, and also the snapshots if you set `warm`
-  # or `warmUpdates`.
+  # -- containerd's root directory on the node.
   containerdRoot: /var/lib/containerd
-  # -- Add the mirror to hosts.toml, and restore the entry if another program removes it. Turning this off
-  # in an upgrade removes the entries.
+  # -- Add the mirror to containerd's hosts.toml files, and add it again if another program overwrites them. If you turn
+  # this off in an upgrade, the mirror is removed from the files.
   containerdMirrorAdd: true
-  # -- Create the symbolic link that containerd 2.2 and later need to find hosts.toml if config_path has its default
-  # value. The pod then mounts the parent of containerdRegistryConfigPath read-write (docs/reference/hosts-toml.md).
+  # -- Work around a containerd bug: containerd can read a config_path of two directories, `A:B`, as one path. The
+  # mirror creates a symbolic link named `A:B` that points to `A`. For that, the pod gets write access to the parent
+  # directory of `A` (docs/reference/hosts-toml.md).
   containerdConfigPathLink: false
   # -- Keep the layers that containerd would discard after unpacking, so that peers can fetch them.
   keepLayers: null
-  # -- Maximum disk space per node for the layers that keepLayers keeps, such as 50GiB.
+  # -- Maximum disk space per node for the layers that `keepLayers` keeps, such as 50GiB.
+  # @default -- limited only by `minFreeSpace`
   keepLayersBudget: null
-  # -- Minimum free disk space, such as 20% or 10GiB. To maintain it, the mirror deletes kept layers, spare copies and
-  # warm images.
+  # -- Minimum free disk space, such as 20% or 10GiB. To maintain it, the mirror deletes spare copies, warm images and
+  # the layers that `keepLayers` keeps.
   minFreeSpace: null
   # -- Keep every image on at least this many nodes, by storing spare copies (docs/tasks/spares.md).
   minCopies: null
-  # -- Regular expressions that limit minCopies to matching images.
+  # -- Regular expressions that limit `minCopies` to matching images. An expression may match any part of
+  # `registry/repository:tag`.
   # @default -- all images
   minCopiesMatches: []
-  # -- When a node pulls the next version of an image, unpack that version on the other nodes that use the image.
+  # -- When one node pulls an update of an image, unpack the update on the nodes that have the older image. An update is
+  # a later version, such as `app:1.5` after `app:1.4`, or the same tag with a new digest (docs/tasks/warm-updates.md).
   warmUpdates: false
-  # -- Regular expressions that limit warmUpdates to matching images.
+  # -- Regular expressions that limit `warmUpdates` to matching images. An expression may match any part of
+  # `registry/repository`.
   # @default -- all images
   warmUpdatesMatches: []
-  # -- Regular expressions for images whose newest version every node keeps unpacked. An entry with a `pattern` and a
-  # `nodeSelector` applies only to the selected nodes.
+  # -- Images to keep warm even on nodes that have never run them. Each entry is a regular expression for
+  # `registry/repository`. To select only some nodes, write the entry as `{pattern: REGEX, nodeSelector: {pool: gpu}}`.
+  # docs/tasks/warm-updates.md explains which version is chosen.
   warm: []
-  # -- Maximum disk space per node for spare copies and warm images, such as 50GiB.
+  # -- Maximum disk space per node for spare copies and warm images together.
   spareBudget: null
-  # -- How long an image must have fewer or more copies than minCopies before a spare copy is added or removed, such as
-  # 30s.
+  # -- How long an image must have fewer or more copies than `minCopies` before a spare copy is added or removed.
   spareDelay: null
-  # -- How long to keep spare copies after every node that pulled the image has removed it, such as 7d.
+  # -- How long to keep an image's spare copies after every node that pulled the image has removed it.
   spareTtl: null
   persistence:
     # -- The directory on the node where the mirror keeps its state across restarts.
@@ -176,11 +183,12 @@ spegelGossip:
 
 # Keep workloads off a new node until its mirror is ready (docs/tasks/new-nodes.md#the-startup-taint).
 startupTaint:
-  # -- Have the API server add the startup taint to each new node that will run a mirror. Implies `enabled`. Needs Kubernetes 1.36,
-  # or 1.34 with MutatingAdmissionPolicy turned on.
+  # -- Have the API server taint each new node that will run a mirror. This startup taint keeps workloads off the node
+  # until its mirror is ready. Implies `startupTaint.enabled`. Needs Kubernetes 1.36, or 1.34 with
+  # MutatingAdmissionPolicy turned on.
   addToNewNodes: false
-  # -- Remove the startup taint, which keeps pods off a new node, once the mirror is ready. Grants `get`, `list`, `watch`
-  # and `patch` on Nodes. Without addToNewNodes, your node pool must set the taint.
+  # -- When a node's mirror is ready, remove the startup taint from that node. This value does not add the taint: use
+  # `addToNewNodes` or your node pool's settings for that. Grants `get`, `list`, `watch` and `patch` on Nodes.
   enabled: false
   # -- The taint's key.
   key: startup-taint.cluster-autoscaler.kubernetes.io/spegel-gossip
@@ -197,20 +205,21 @@ startupTaint:
       memory: 192Mi
 
 cleanup:
-  # -- After `helm uninstall`, a DaemonSet reverts the mirror's changes on every node. Helm waits for that cleanup.
+  # -- Run the cleanup pods during `helm uninstall`. Helm waits for them to finish.
   enabled: true
   # -- On uninstall, delete the mirror's files in each node's state directory.
   removeState: false
   # -- On uninstall, delete the cluster key that the chart generated. By default it is kept for the next installation.
   removeKey: false
-  # -- Give the cleanup's pods a NetworkPolicy, which they need in a namespace that denies all traffic. Turn this off if
+  # -- Give the cleanup pods a NetworkPolicy, which they need in a namespace that denies all traffic. Turn this off if
   # you are not allowed to create NetworkPolicies.
   networkPolicy: true
   # -- How long the uninstall waits for all nodes to be cleaned. Afterwards, an Event lists the nodes that were down or
   # did not finish their cleanup.
   timeoutSeconds: 120
-  # -- The nodes to clean.
-  # @default -- all Linux nodes, except virtual nodes and those that run the mirror under systemd
+  # -- The nodes to clean. Virtual nodes are skipped. So are nodes on which you installed spegel-gossip as a systemd
+  # service instead of a pod (docs/install/systemd.md).
+  # @default -- all Linux nodes
   nodeSelector: {}
   # -- Let the cleanup run while the mirror's DaemonSet still exists. Use this with `helm template` to clean a node that
   # no longer runs the mirror (docs/tasks/uninstall.md#cleaning-one-node).
@@ -223,7 +232,8 @@ resources:
     # -- The memory that the scheduler reserves for each mirror.
     memory: 96Mi
   limits:
-    # -- The mirror's memory limit, which must leave room for the transfer buffers (docs/tasks/resources.md).
+    # -- The mirror's memory limit. Raise it if you use TLS between nodes, or if a node holds more than 1,000 images
+    # (docs/tasks/resources.md#memory).
     memory: 256Mi
 # -- How many earlier revisions of the DaemonSet are kept for a rollback.
 revisionHistoryLimit: 10
@@ -259,10 +269,10 @@ affinity: {}
 commonLabels: {}
 # -- Annotations for the DaemonSet.
 daemonsetAnnotations: {}
-# -- Annotations for every pod, including those of the installer and the cleanup. The annotations for Prometheus
-# scraping, AppArmor and kubectl's default container go only on the mirror's pods.
+# -- Annotations for the mirror's pods and the helper pods. If you set `prometheus.io/scrape`, `container.apparmor.*` or
+# `kubectl.kubernetes.io/default-*` here, only the mirror's pods get that annotation.
 podAnnotations: {}
-# -- Labels for every pod, including those of the installer and the cleanup.
+# -- Labels for the mirror's pods and the helper pods.
 podLabels: {}
 # -- The security context of every pod.
 podSecurityContext: {}
@@ -282,7 +292,8 @@ securityContext:
 livenessProbe:
   # -- Have the kubelet restart a mirror that stops responding.
   enabled: true
-# -- Additional environment variables for the mirror and its startupTaint sidecar. They must not repeat the chart's variables.
+# -- Additional environment variables for the mirror's container and for the container that removes the startup taint.
+# Do not repeat a variable that the chart sets.
 extraEnv: []
 # -- Additional init containers, which run before the mirror is added to hosts.toml.
 extraInitContainers: []
@@ -294,18 +305,19 @@ extraVolumeMounts: []
 networkPolicy:
   # -- Create a NetworkPolicy. Requires hostNetwork: false.
   enabled: false
-  # -- NetworkPolicy peers that may scrape metrics. Empty means none.
+  # -- The clients that may scrape metrics, in the format of a NetworkPolicy's `from`.
   metricsFrom: []
-  # -- Egress rules that let the mirror reach your registries, their token services or your proxy. An empty list allows
-  # all outbound TCP, because the mirror can mistake a blocked connection for a registry outage.
+  # -- Egress rules that let the mirror reach your registries, their token services or your proxy. Cover every registry,
+  # because a blocked connection can look like a registry outage. In a registry outage, the mirror by default serves
+  # images without checking pull secrets.
   # @default -- all outbound TCP
   registryEgress: []
   cilium:
-    # -- Create an allow-only policy for Cilium's host firewall, which applies to hostNetwork pods. Cilium before 1.16
-    # rejects the policy, with no other effect.
+    # -- Create a policy that lets the mirror's traffic through Cilium's host firewall. The policy blocks no other
+    # traffic. Needs Cilium 1.16; older versions reject the policy, which does no harm.
     enabled: false
-    # -- The networks of your nodes, such as 10.0.0.0/16. The policy opens the peer port to them, so that a new node
-    # can pull from its peers before Cilium's agent runs on it.
+    # -- The networks of your nodes, such as 10.0.0.0/16. The Cilium policy opens `service.router.port` to these
+    # networks, so that a new node can pull from its peers before its Cilium agent runs.
     nodeCIDRs: []
 
 serviceMonitor:

@@ -41,7 +41,8 @@ class ClusterSettings:
         "IP",
         "The IP address that other nodes use to reach this one.",
         default=None,
-        default_text="detected from the routes to the seeds",
+        default_text="the address in `--peer-listen`. If that is a wildcard, the mirror chooses an address "
+        "from the routing table",
     )
     registry_listen: Address = setting.define(
         "registry-listen",
@@ -54,16 +55,16 @@ class ClusterSettings:
         "host-address",
         values.parse_host_address,
         "IP",
-        "For a mirror in the pod network, the address of its node. The mirror then serves pulls only to "
-        "that node. The chart sets this.",
+        "The node's IP address, for a mirror that runs in the pod network. The mirror serves pulls only to "
+        "this node. The chart sets this.",
         default=None,
     )
     registry_clients: tuple[ipaddress.IPv4Network | ipaddress.IPv6Network, ...] = setting.define(
         "registry-client",
         values.each(values.parse_network),
         "CIDR",
-        "Also serve pulls to clients in this address range, if the mirror runs in the pod network. Those "
-        "clients can read every shared image without a login.",
+        "For a mirror in the pod network, serve pulls to clients in this address range as well as to the "
+        "node. Those clients can read every shared image without credentials.",
         default=(),
         is_many=True,
     )
@@ -90,7 +91,7 @@ class ClusterSettings:
         "admin-socket",
         values.parse_socket_path,
         "PATH",
-        "The Unix socket through which commands such as `status` reach the running node.",
+        "The Unix socket through which commands such as `spegel-gossip status` reach the running mirror.",
         default=None,
         default_text="admin.sock in the state directory",
     )
@@ -106,23 +107,24 @@ class ClusterSettings:
         "cluster-name",
         values.parse_label,
         "NAME",
-        "The cluster's name. Nodes with a different cluster name cannot join.",
+        "A name for the group of mirrors that share images. Only mirrors with the same name join each other.",
         default="spegel-gossip",
     )
     cluster_key_file: Path | None = setting.define(
         "cluster-key-file",
         values.parse_path,
         "FILE",
-        "File with the cluster keys from `spegel-gossip keyring new`, one per line. The first key "
-        "encrypts, and all keys decrypt.",
+        "File with the keys with which the mirrors authenticate each other, one per line. Create a key with "
+        "`spegel-gossip keyring new`. The mirror sends with the first key, and accepts messages that use any "
+        "of the keys.",
         default=None,
         default_text="not set; required unless `--plaintext` is set",
     )
     plaintext: bool = setting.switch(
         "plaintext",
-        "Accept unauthenticated traffic from anyone who can reach the peer port. With "
-        "`--cluster-key-file`, authenticated traffic is accepted too, so that a running cluster can "
-        "migrate to a key.",
+        "Accept unauthenticated traffic from anyone who can reach the port of `--peer-listen`. With "
+        "`--cluster-key-file`, authenticated traffic is accepted too, so that a running cluster can migrate "
+        "to a key.",
     )
     seeds: tuple[SeedAddress, ...] = setting.define(
         "seed",
@@ -148,8 +150,8 @@ class ClusterSettings:
         "seed-dns",
         values.parse_seed_dns,
         "NAME",
-        "A DNS name that resolves to existing nodes, used to join the cluster. Write "
-        "`_peers-udp._udp.NAME` to look up SRV records.",
+        "A DNS name that resolves to existing nodes, used to join the cluster. To use SRV records, give "
+        "their full name, such as `_peers._udp.example.com`.",
         default=None,
     )
     discovery: Discovery | None = setting.define(
@@ -185,8 +187,10 @@ class ClusterSettings:
         "startup-taint",
         values.parse_taint_key,
         "KEY",
-        "Remove this taint from Kubernetes nodes that are older than `--startup-taint-timeout`. Only three "
-        "of the mirrors with this setting watch the Nodes for the taint, using their ServiceAccount.",
+        "The key of a taint that keeps workloads off a new node until its mirror is ready. Normally, the "
+        "mirror's pod on the new node removes the taint. In case that pod never starts, this setting makes "
+        "the mirror remove the taint from any Node older than `--startup-taint-timeout`. The ServiceAccount "
+        "must be allowed to get, list, watch and patch Nodes. To add the taint, see docs/tasks/new-nodes.md.",
         default=None,
     )
     startup_taint_timeout: float = setting.define(

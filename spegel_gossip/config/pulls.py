@@ -21,7 +21,7 @@ class PullSettings:
         "mirror-registry",
         values.each(RegistryUrl.parse),
         "URL",
-        "Mirror only this registry, such as `https://ghcr.io`. Repeat the flag to mirror several registries.",
+        "Mirror only the listed registries, such as `https://ghcr.io`.",
         default=(),
         is_many=True,
         default_text="all registries are mirrored",
@@ -46,12 +46,12 @@ class PullSettings:
         "resolve-policy",
         ResolvePolicies.parse,
         "REGEX=POLICY",
-        "Choose whether the registry or the cluster resolves an image's name to a digest, for names that "
-        "match REGEX. With POLICY `fallback`, the cluster resolves a name only if the registry is down, a "
-        "public repository is rate-limited, or the image was imported or retagged on a node. `login` is like "
-        "`fallback`, but the pod also needs a pull secret with which the registry has already served the "
-        "image. With `registry`, only the registry resolves the name. With `cluster`, the cluster resolves "
-        "the images that it holds, without checking credentials. The first matching rule applies.",
+        "Choose when the mirrors may resolve an image's name to a digest in place of the registry. REGEX may "
+        "match any part of `registry/repository` or of `registry/repository:tag`, and the first matching "
+        "rule applies. POLICY is `fallback` (when the registry cannot, as in a registry outage), `login` "
+        "(like `fallback`, but only for credentials that have pulled the image before), `registry` (never) "
+        "or `cluster` (whenever a node holds the image). Under `fallback` and `cluster`, the mirrors do not "
+        "check credentials. See docs/tasks/policies.md.",
         default=ResolvePolicies(),
         is_many=True,
         default_text="every image uses the `fallback` policy",
@@ -60,25 +60,29 @@ class PullSettings:
         "tag-policy",
         TagPolicies.parse,
         "REGEX=POLICY",
-        "Choose whether the cluster may resolve tags that match REGEX without contacting the registry or "
-        "checking credentials. POLICY is `never`, `cluster` (whenever the cluster knows the tag) or "
-        "`fresh:DURATION` (only if the registry resolved the tag within DURATION, such as `30s`). The "
-        "first matching rule applies.",
+        "Choose when the mirrors may resolve a tag without asking the registry or checking credentials. "
+        "REGEX is matched against `registry/repository:tag`, and the first matching rule applies. POLICY is "
+        "`never`, `cluster` (whenever the mirrors know the tag's digest) or `fresh:DURATION` (for that long "
+        "after the registry resolved the tag, as in `fresh:30s`). A rule overrides `--resolve-policy`, "
+        "unless the image's resolve policy is `registry` or `login`.",
         default=TagPolicies.parse(()),
         is_many=True,
-        default_text="none",
+        default_text="no rules, so `--resolve-policy` decides",
     )
     renew_manifests: bool = setting.switch(
         "renew-manifests",
-        "Let one pull every 12 hours download an image's manifests from the registry, so that the registry "
-        "does not delete the image as unused. This does not apply to Docker Hub.",
+        "Show the registry that an image is still in use, because some registries delete images that nobody "
+        "downloads. Once in 12 hours, one of the nodes that pull the image gets its manifests from the "
+        "registry instead of from peers. The mirror skips these downloads for Docker Hub, which counts them "
+        "against its rate limit.",
         default=True,
         has_negative=True,
     )
     repository_scope: bool = setting.switch(
         "repository-scope",
-        "Serve a blob or manifest only if it is part of a local image from the repository named in the "
-        "request.",
+        "Do not share layers across repositories. The mirror serves containerd only the blobs and manifests "
+        "that it already knows to belong to the requested repository. With this setting, most pulls download "
+        "from the registry instead of from peers. See docs/reference/name-resolution.md.",
     )
     hosts_dir: ConfigPath = setting.define(
         "hosts-dir",
@@ -105,8 +109,9 @@ class PullSettings:
     )
     hosts_link: bool = setting.switch(
         "hosts-link",
-        "With `--write-hosts`, also maintain the symbolic link that containerd 2.2 and later need to find "
-        "`hosts.toml` if `config_path` has its default value.",
+        "Work around a containerd bug: containerd can read a `config_path` of two directories, `A:B`, as one "
+        "path. The mirror maintains a symbolic link named `A:B` that points to `A`. Applies only with "
+        "`--write-hosts`. See docs/reference/hosts-toml.md.",
         has_negative=True,
     )
     remove_hosts_on_exit: bool = setting.switch(

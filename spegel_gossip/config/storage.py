@@ -73,10 +73,9 @@ class StorageSettings:
         "min-free-space",
         values.parse_free_space,
         "PERCENT|SIZE",
-        "Minimum free space on containerd's disks. The mirror deletes kept layers, spare copies and warm "
-        "images to keep this much free. If a pull would leave less, the mirror frees space in advance. A "
-        "percentage also applies to inodes. The mirror never lowers a limit that you set. "
-        "docs/tasks/disk-space.md explains how unused and imported images adjust the limit.",
+        "Minimum free space on containerd's disks. To maintain it, the mirror deletes spare copies, warm "
+        "images and the layers that `--keep-layers` keeps. A percentage also applies to inodes. See "
+        "docs/tasks/disk-space.md.",
         default=FreeSpaceFloor(percent=DEFAULT_FLOOR_PERCENT, is_soft=True),
     )
     min_copies: int = setting.define(
@@ -90,15 +89,17 @@ class StorageSettings:
         "min-copies-match",
         values.parse_image_patterns,
         "REGEX",
-        "Apply `--min-copies` only to images whose repository or full name matches this regular expression.",
+        "Apply `--min-copies` only to images that match this regular expression. It may match any part of "
+        "`registry/repository` or of `registry/repository:tag`.",
         default=(),
         is_many=True,
         default_text="all images",
     )
     warm_updates: bool = setting.switch(
         "warm-updates",
-        "When any node pulls the next version of an image that this node uses, download that version from "
-        "peers and unpack it. A later pull on this node then takes almost no time.",
+        "When another node pulls an update of an image that this node has, download the update from peers "
+        "and unpack it. An update is a later version, such as `app:1.5` after `app:1.4`, or the same tag "
+        "with a new digest.",
         has_negative=True,
     )
     warm_updates_matches: tuple[re.Pattern[str], ...] = setting.define(
@@ -115,9 +116,10 @@ class StorageSettings:
         "warm",
         values.parse_image_patterns,
         "REGEX",
-        "Keep the newest version of each matching image unpacked on this node, even if the node does not use "
-        "it. The regular expression may match any part of `registry/repository`. An expression with a colon "
-        "is also matched against `registry/repository:tag`.",
+        "Keep matching images unpacked on this node, even if it has never run them. Of the versions that "
+        "other nodes hold, the mirror starts with the one that was built last. The regular expression may "
+        "match any part of `registry/repository`. An expression with a colon is also matched against "
+        "`registry/repository:tag`. See docs/tasks/warm-updates.md.",
         default=(),
         is_many=True,
     )
@@ -134,9 +136,7 @@ class StorageSettings:
         "spare-budget",
         values.parse_size,
         "SIZE",
-        "The maximum disk space for this node's spare copies (`--min-copies`) and warm images. If the mirror "
-        "cannot measure the free space for containerd's snapshots, it creates warm images only if you set "
-        "this explicitly.",
+        "The maximum disk space for this node's spare copies (`--min-copies`) and warm images together.",
         default=None,
         default_text=f"`{DEFAULT_SPARE_BUDGET >> 30}GiB`",
     )
