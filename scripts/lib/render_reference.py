@@ -4,13 +4,9 @@ Each table replaces the lines between `<!-- generated:NAME -->` and `<!-- end --
 edited directly. With `--check`, prints the difference instead, and exits with 1 if there is one.
 """
 
-import ast
 import difflib
-import enum
 import functools
 import importlib
-import inspect
-import itertools
 import operator
 import pkgutil
 import re
@@ -50,16 +46,22 @@ PORTS = {
 }
 """Protocol, address and purpose of each port under the chart's `service`."""
 
+CHART_COMMANDS = {"cleanup node", "cleanup taint", "cleanup wait", "untaint"}
+"""Only the chart's pods run these commands, so the manual leaves their flags to `--help`."""
+
+PROTOCOL_METRICS = (f"{METRIC_PREFIX}swim_", f"{METRIC_PREFIX}wire_")
+"""The prefixes of the metrics that have a table of their own, because operators rarely need them."""
+
 DOCUMENTS = {
     "Findings": "`doctor`",
     "Health": "`doctor --cluster`",
     "Catalog": "`images`",
     "Declared": "`pause`, `resume`, `outage start`, `outage stop`",
+    "Keyring": "`keyring`, except `keyring new`",
     "Outages": "`outage list`",
-    "Log": "the log in `doctor --bundle`",
-    "Activity": "`/api/activity.json`",
-    "Images": "`/api/images.json`",
-    "Overview": "`/api/cluster.json`",
+    "Activity": "`GET /api/activity.json`",
+    "Images": "`GET /api/images.json`",
+    "Overview": "`GET /api/cluster.json`",
 }
 """Where a JSON document appears, unless it has the name of its command."""
 
@@ -120,6 +122,8 @@ def flags() -> str:
     shared = {"--config", "--json", *(f"--{setting.flag}" for setting in SETTINGS.values())}
     users: dict[tuple[str, str], list[str]] = {}
     for name, command in all_commands():
+        if name in CHART_COMMANDS:
+            continue
         for option in command.params:
             if isinstance(option, click.Option) and not option.hidden and option.opts[0] not in shared:
                 flag = " ".join(filter(None, ["/".join(option.opts + option.secondary_opts), option.metavar]))
@@ -161,8 +165,16 @@ def all_metrics() -> Iterator[tuple[str, str, Sequence[str], str]]:
 
 
 def metrics() -> str:
+    return metric_table(one for one in all_metrics() if not one[0].startswith(PROTOCOL_METRICS))
+
+
+def protocol_metrics() -> str:
+    return metric_table(one for one in all_metrics() if one[0].startswith(PROTOCOL_METRICS))
+
+
+def metric_table(listed: Iterable[tuple[str, str, Sequence[str], str]]) -> str:
     rows = []
-    for name, kind, labels, text in sorted(all_metrics()):
+    for name, kind, labels, text in sorted(listed):
         shown = name.removeprefix(METRIC_PREFIX)
         if kind == "counter":
             shown += "_total"
@@ -178,56 +190,22 @@ def shapes_in(annotation: object) -> list[type]:
     return [shape for argument in typing.get_args(annotation) for shape in shapes_in(argument)]
 
 
-def key_docstrings(shape: type) -> dict[str, str]:
-    body = ast.parse(inspect.getsource(shape)).body[0].body
-    return {
-        key.target.id: after.value.value
-        for key, after in itertools.pairwise(body)
-        if isinstance(key, ast.AnnAssign) and isinstance(after, ast.Expr)
-    }
-
-
 def json_keys() -> str:
-    """One row for each `TypedDict` named `…Shape`. A key's values are those that its docstring quotes."""
+    """One row for each `TypedDict` named `…Shape` that a command or a route returns."""
     known = classes().values()
     shapes = {one: typing.get_type_hints(one) for one in known if typing.is_typeddict(one)}
     shapes = {one: hints for one, hints in shapes.items() if one.__name__.endswith("Shape")}
-    enums = {one.__name__: one for one in known if issubclass(one, enum.Enum)}
     nested = {inner for hints in shapes.values() for hint in hints.values() for inner in shapes_in(hint)}
     command_names = {name.split()[0] for name, _ in all_commands()}
 
-    def label(shape: type) -> str:
-        return shape.__name__.removesuffix("Shape")
-
-    def describe(shape: type, key: str, docstring: str) -> str:
-        hint = shapes[shape][key]
-        if inner := shapes_in(hint):
-            brackets = "[]" if typing.get_origin(hint) is list else ""
-            return f"`{key}`: *{label(inner[0])}*{brackets}"
-        values = []
-        if typing.get_origin(hint) is typing.Literal:
-            values = list(typing.get_args(hint))
-        elif hint in (str, dict[str, int]) and "such as" not in docstring:
-            for word in re.findall(r"`(\w+)`", docstring):
-                if word in enums:
-                    values += [member.name.lower() for member in enums[word] if member.value]
-                elif word not in command_names:
-                    values.append(word)
-        return f"`{key}` ({'/'.join(dict.fromkeys(values))})" if len(set(values)) > 1 else f"`{key}`"
-
     rows = []
     for shape, hints in shapes.items():
-        name, docstrings = label(shape), key_docstrings(shape)
-        is_command = name.lower() in command_names and shape not in nested
-        place = DOCUMENTS.get(name) or (f"`{name.lower()}`" if is_command else "")
-        if not place:
-            title = f"*{name}*"
-        elif shape in nested:
-            title = f"{place}, *{name}*"
-        else:
-            title = place
-        rows.append((title, ", ".join(describe(shape, key, docstrings.get(key, "")) for key in hints)))
-    return table(("document or object", "keys"), sorted(rows, key=lambda row: (row[0][0] == "*", row[0])))
+        name = shape.__name__.removesuffix("Shape")
+        if name in DOCUMENTS:
+            rows.append((DOCUMENTS[name], quoted(hints)))
+        elif name.lower() in command_names and shape not in nested:
+            rows.append((f"`{name.lower()}`", quoted(hints)))
+    return table(("output of", "top-level keys"), sorted(rows))
 
 
 def values_file() -> dict:
@@ -263,7 +241,17 @@ def limit_table() -> str:
 
 TABLES = {
     one.__name__: one
-    for one in (commands, flags, settings, metrics, json_keys, chart_values, ports, limit_table)
+    for one in (
+        commands,
+        flags,
+        settings,
+        metrics,
+        protocol_metrics,
+        json_keys,
+        chart_values,
+        ports,
+        limit_table,
+    )
 }
 
 

@@ -55,7 +55,7 @@ cleanup.add_command(cleanup_wait)
 @cleanup.command("content")
 @setting_options(*CONTAINERD_SETTINGS)
 def cleanup_content(**flags: object) -> None:
-    """Let containerd delete the layers, spare copies and warm images that it keeps only for the mirror.
+    """Let containerd delete the layers and images that it keeps only for the mirror.
 
     Stop the mirror first. Images that containerd pulled stay usable.
     """
@@ -77,9 +77,16 @@ def cleanup_content(**flags: object) -> None:
     "--keep-declarations",
     is_flag=True,
     envvar="SPEGEL_GOSSIP_CLEANUP_KEEP_DECLARATIONS",
-    help="Leave `pause` and `outage start` in effect. Use this if the other nodes keep running the mirror.",
+    help="Do not end the pause (`pause`) or the registry outages (`outage start`) that this node has saved. "
+    "By default they are marked as ended, which ends them on all nodes if this node rejoins the "
+    "cluster. Use this flag if the other nodes keep running the mirror.",
 )
-@click.option("--remove-state", is_flag=True, help="Also delete the mirror's files in the state directory.")
+@click.option(
+    "--remove-state",
+    is_flag=True,
+    help="Also delete the mirror's files in --state-dir, such as the saved member addresses, the digests of "
+    "tags, and the images in its `layout` directory.",
+)
 @click.option(
     "--answer",
     metavar="ADDRESS:PORT",
@@ -90,7 +97,8 @@ def cleanup_content(**flags: object) -> None:
     "--after",
     metavar="NAMESPACE/NAME",
     envvar="SPEGEL_GOSSIP_CLEANUP_AFTER",
-    help="Change nothing while this DaemonSet exists. The pod's ServiceAccount needs `get` on the DaemonSet.",
+    help="Wait until this DaemonSet is deleted before cleaning the node. The pod's ServiceAccount needs "
+    "`get` on the DaemonSet.",
 )
 @stand_in_option
 def cleanup_node(

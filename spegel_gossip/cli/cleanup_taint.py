@@ -18,15 +18,20 @@ from spegel_gossip.config import STARTUP_TAINT_TIMEOUT
 
 @click.command("taint")
 @taint_option
-@click.option("--name", metavar="NAME", required=True, help="The admission policy that taints new Nodes.")
-@click.option("--namespace", metavar="NAME", required=True, help="The namespace of this pod.")
+@click.option(
+    "--name",
+    metavar="NAME",
+    required=True,
+    help="The name of the MutatingAdmissionPolicy that taints new Nodes.",
+)
+@click.option("--namespace", metavar="NAME", required=True, help="The namespace in which this command runs.")
 @click.option(
     "--daemonset",
     metavar="NAME",
     envvar="SPEGEL_GOSSIP_CLEANUP_DAEMONSET",
-    help="Let the admission policy taint new Nodes only while this DaemonSet is deployed with "
-    "startupTaint.addToNewNodes. Without this option, wait until the policy is deleted, remove the taint "
-    "everywhere, and delete this pod's Deployment.",
+    help="The mirror's DaemonSet. The command renews the lease only while this DaemonSet is deployed with "
+    "startupTaint.addToNewNodes. Chart 0.9.0 omits this option. In that case, the command waits until "
+    "the policy is deleted, removes the taint from all Nodes, and deletes its own Deployment.",
 )
 @click.option(
     "--timeout",
@@ -38,7 +43,14 @@ from spegel_gossip.config import STARTUP_TAINT_TIMEOUT
     help="With --daemonset, remove the taint from Nodes that are older than this.",
 )
 def cleanup_taint(taint: str, name: str, namespace: str, daemonset: str | None, timeout: float) -> None:
-    """Keep removing the startup taint from Nodes older than --timeout; on exit, remove it from all Nodes."""
+    """Watch all Nodes, and remove the startup taint from any that still has it after a timeout.
+
+    The startup taint keeps pods off a new Node until its mirror is ready. With the chart value
+    startupTaint.addToNewNodes, an admission policy adds the taint, and a Deployment runs this command.
+
+    The policy adds the taint only while this command keeps renewing a lease. When the command is stopped, it
+    revokes the lease and removes the taint from all Nodes.
+    """
     # PID 1 of a container ignores signals that have no handler.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     # The Kubernetes client takes a second to import, which `--help` should not wait for.

@@ -46,7 +46,8 @@ def begin_stand_in(options: str, own_address: str) -> None:
     "--nodes",
     metavar="NAME:PORT",
     required=True,
-    help="A DNS name that resolves to all nodes, and the port that `cleanup node` listens on.",
+    help="The DNS name of the headless Service that lists the cleanup pods, and the port that they listen "
+    "on.",
 )
 @click.option(
     "--timeout",
@@ -66,8 +67,8 @@ def begin_stand_in(options: str, own_address: str) -> None:
     "--pods",
     metavar="NAMESPACE/SELECTOR",
     envvar="SPEGEL_GOSSIP_CLEANUP_PODS",
-    help="Label selector of the cleanup pods, used to detect nodes that are down. "
-    "Needs a ServiceAccount that may list pods.",
+    help="Label selector of the cleanup pods. With it, the command detects nodes that are down, and reports "
+    "them as not cleaned. Needs a ServiceAccount that may list pods.",
 )
 @click.option(
     "--remedy",
@@ -75,8 +76,8 @@ def begin_stand_in(options: str, own_address: str) -> None:
     envvar="SPEGEL_GOSSIP_CLEANUP_REMEDY",
     default="spegel-gossip cleanup node",
     show_default=True,
-    help="With --lenient, the command to suggest for a node that did not finish its cleanup. The node's name "
-    f"replaces `{NODE_PLACEHOLDER}`.",
+    help="With --lenient, the command to suggest for a node that did not finish its cleanup. If COMMAND "
+    f"contains `{NODE_PLACEHOLDER}`, the node's name replaces it.",
 )
 @click.option(
     "--event-for",
@@ -88,8 +89,9 @@ def begin_stand_in(options: str, own_address: str) -> None:
     "--hooks",
     metavar="NAMESPACE/DAEMONSET/JOB",
     envvar="SPEGEL_GOSSIP_CLEANUP_HOOKS",
-    help="The cleanup's DaemonSet and this command's Job. With these names, the command can report "
-    "rejected pods, and can finish even if the namespace's quota is used up.",
+    help="The DaemonSet of the cleanup pods, and the Job that runs this command. With these names, the "
+    "command reports cleanup pods that the API server refuses to create. If a ResourceQuota is the "
+    "cause, the Job gives up its own pod to make room, and a cleanup pod takes over the waiting.",
 )
 @click.option("--stand-in-at", hidden=True)
 def cleanup_wait(
@@ -103,7 +105,11 @@ def cleanup_wait(
     hooks: str | None,
     stand_in_at: str | None,
 ) -> None:
-    """Wait until `cleanup node` has finished on every node that a DNS name resolves to."""
+    """Wait until `cleanup node` has finished on every node, during `helm uninstall`.
+
+    The chart's uninstall hook runs this command in a Job. The hook also starts a DaemonSet of cleanup pods.
+    Each of these pods runs `cleanup node`, and opens a port when it has finished.
+    """
     service = named("--nodes", SeedAddress.parse, nodes)
     if service.port is None:
         raise ConfigError(f"--nodes: {nodes!r} has no port: write NAME:PORT")

@@ -61,7 +61,7 @@ def outage() -> None:
 )
 @admin_options
 def start(registry: str, duration: str, as_json: bool, socket: Path) -> None:
-    """Make every node treat a registry as down, and pull its images from the cluster instead.
+    """Declare a registry outage, so that later pulls of that registry's images use the cluster's copies.
 
     With PATH, the outage covers only that repository and those beneath it.
     """

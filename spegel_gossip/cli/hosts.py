@@ -42,14 +42,16 @@ def hosts() -> None:
 @click.option(
     "--lenient",
     is_flag=True,
-    help="For a start-up script: exit with 0 even if a hosts.toml file or the --link symlink cannot be "
-    "written. Also skip a registry's directory if another program has just created it.",
+    help="For start-up scripts: exit with 0 even if writing fails. Also skip a registry's directory if it is "
+    "under a minute old and empty, because another script may be about to write a hosts.toml there.",
 )
 @click.option(
     "--link",
     is_flag=True,
     envvar="SPEGEL_GOSSIP_HOSTS_LINK",
-    help="Create a symlink that makes containerd 2.2 and later read hosts.toml without a restart.",
+    help="Work around a bug in containerd 2.2 and later, which mistakes its default `config_path`, a list "
+    "of two directories, for one path. The flag creates a symlink from that path to "
+    "`/etc/containerd/certs.d`.",
 )
 def write(lenient: bool, link: bool, **flags: object) -> None:
     """Add this mirror as the first host in each mirrored registry's hosts.toml, keeping other entries.
@@ -85,7 +87,8 @@ def write(lenient: bool, link: bool, **flags: object) -> None:
     "--marked-only",
     is_flag=True,
     envvar="SPEGEL_GOSSIP_HOSTS_MARKED_ONLY",
-    help="Keep entries for this mirror that lack spegel-gossip's marker comments, such as your own.",
+    help="Remove only the entries that spegel-gossip wrote and marked with its comments. Entries that you "
+    "wrote stay.",
 )
 def remove(lenient: bool, marked_only: bool, **flags: object) -> None:
     """Remove this mirror from every hosts.toml, keeping all other content."""

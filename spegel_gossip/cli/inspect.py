@@ -188,11 +188,11 @@ def _member_note(member: MemberShape, alive: Mapping[str, str], *, local_health:
     "--key",
     "key",
     metavar="DIGEST|IMAGE",
-    help="Show the ring owners of this digest or tag: the nodes that track where it is stored.",
+    help="Show which nodes keep track of where this digest or image is stored. The two flags are aliases.",
 )
 @admin_options
 def ring(key: str | None, as_json: bool, socket: Path) -> None:
-    """Show the hash ring, which divides the index of the cluster's content among the nodes.
+    """Show the hash ring, which decides which nodes keep track of where each image and layer is stored.
 
     The ring owners of a digest or tag track which nodes hold the content. They need not hold the content
     themselves.

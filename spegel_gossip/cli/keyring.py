@@ -51,7 +51,7 @@ def new(output: str | None) -> None:
 @keyring.command("list")
 @admin_options
 def show(as_json: bool, socket: Path) -> None:
-    """List the fingerprints of the running node's keys."""
+    """List the fingerprints of the running mirror's keys."""
     _print(admin_get(socket, "/keyring"), as_json=as_json)
 
 
@@ -59,7 +59,7 @@ def show(as_json: bool, socket: Path) -> None:
 @click.argument("file", type=click.File("rb"))
 @admin_options
 def add(file: BinaryIO, as_json: bool, socket: Path) -> None:
-    """Let the running node also decrypt traffic with the key in FILE. Use `-` for standard input."""
+    """Add the key in FILE to the running mirror, for decryption only. Use `-` for standard input."""
     # The key is not an argument, because it would show in the process list and the shell history.
     try:
         key = decode_text(file.read(_MAX_KEY_TEXT), name=getattr(file, "name", "the input"))
@@ -72,7 +72,7 @@ def add(file: BinaryIO, as_json: bool, socket: Path) -> None:
 @click.argument("fingerprint")
 @admin_options
 def use(fingerprint: str, as_json: bool, socket: Path) -> None:
-    """Make the running node encrypt with the key FINGERPRINT."""
+    """Make the running mirror encrypt with the key FINGERPRINT."""
     _print(admin_post(socket, "/keyring/use", {"fingerprint": fingerprint}), as_json=as_json)
 
 
@@ -80,7 +80,7 @@ def use(fingerprint: str, as_json: bool, socket: Path) -> None:
 @click.argument("fingerprint")
 @admin_options
 def remove(fingerprint: str, as_json: bool, socket: Path) -> None:
-    """Remove the key FINGERPRINT from the running node. It must not be the encryption key."""
+    """Remove the key FINGERPRINT from the running mirror. It must not be the encryption key."""
     _print(admin_post(socket, "/keyring/remove", {"fingerprint": fingerprint}), as_json=as_json)
 
 

@@ -173,8 +173,8 @@ def mount_candidates(layout: Path, entry: NamedEntry, reference: Reference) -> l
     type=Duration(min=0),
     default=f"{DEFAULT_GRACE:g}s",
     show_default=True,
-    help="Keep unreferenced blobs that were added or reused within this time, because a running pull may "
-    "need them.",
+    help="Keep the blobs that any pull has used within this time. This protects a running pull, whose blobs "
+    "are unreferenced until it finishes.",
 )
 @json_option
 def gc(layout: Path, grace: float, as_json: bool) -> None:

@@ -74,7 +74,7 @@ COMMANDS: Final = {
     ),
     "ring": ListedCommand(
         "inspect",
-        "Show the hash ring, which divides the index of the cluster's content among the nodes.",
+        "Show the hash ring, which decides which nodes keep track of where each image and layer is stored.",
         "ring",
         "ring --digest nginx:1.27",
     ),

@@ -54,8 +54,8 @@ _CREDENTIALS = (
     "--auth-file",
     metavar="FILE",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="Pull on this node with a login from this Docker config.json. The other nodes then copy the image "
-    "from the cluster.",
+    help="Pull on this node with the credentials in this Docker config.json. The other nodes then copy the "
+    "image from the cluster.",
 )
 @click.option("--force", is_flag=True, help="Pull even on nodes whose disk seems too small.")
 # The kubectl plugin sends a Secret's logins on standard input, as JSON, and the Secret's name in this flag.
@@ -75,7 +75,7 @@ def prefetch(
     as_json: bool,
     socket: Path,
 ) -> None:
-    """Pull IMAGE in advance onto all nodes, or onto the nodes that --nodes selects.
+    """Pull IMAGE in advance onto all nodes, the nodes of this zone, or a given number of nodes.
 
     Each node pulls through its own mirror, so the registry sends each blob once. Without --auth-file, only
     the credentials in containerd's own configuration are used. With it, a pod still needs its pull secret.

@@ -47,16 +47,21 @@ taint_option = click.option(
 @click.option(
     "--wait-for-warm",
     is_flag=True,
-    help="Keep the taint until the mirror has unpacked the images that --warm selects, or until the timeout.",
+    help="Keep the taint until the mirror has unpacked the images that `run --warm` selects, or until the "
+    "timeout.",
 )
 @click.option(
     "--keep-running",
     is_flag=True,
-    help="Until the timeout, remove the taint again if it returns. Then sleep instead of exiting, because a "
-    "DaemonSet restarts containers that exit.",
+    help="Until the timeout, remove the taint again if an autoscaler puts it back. After the timeout, sleep "
+    "instead of exiting, because a DaemonSet restarts containers that exit.",
 )
 def untaint(taint: str, timeout: float, wait_for_warm: bool, keep_running: bool, **flags: object) -> None:
-    """Remove this Kubernetes node's startup taint once its mirror is ready."""
+    """Remove this Kubernetes node's startup taint once its mirror is ready.
+
+    The startup taint keeps pods off a new node. Your node pool or the chart's admission policy adds it. The
+    chart runs this command as a sidecar of the mirror.
+    """
     deadline = time.monotonic() + timeout
     # PID 1 of a container ignores signals that have no handler.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))

@@ -12,13 +12,13 @@ from spegel_gossip.interfaces.content import ContentNotFoundError, ContentStoreE
 
 REQUESTS = Counter(
     "spegel_gossip_registry_requests",
-    "Requests to the mirror, by content kind, method and outcome.",
+    "Requests from containerd to the mirror.",
     ["kind", "method", "outcome"],
 )
 
 FIRST_BYTE_SECONDS = Histogram(
     "spegel_gossip_registry_first_byte_seconds",
-    "Time from a request to its response headers, which are sent once the first byte is available.",
+    "Time until the mirror starts its response to a request from containerd.",
     ["kind", "outcome"],
     # A local manifest takes 0.5 ms, and a request times out after 20 s.
     buckets=(0.0005, 0.001, 0.002, 0.004, 0.008, 0.015, 0.03, 0.06, 0.125, 0.25, 0.5, 1, 2, 5, 10, 20),
@@ -26,7 +26,7 @@ FIRST_BYTE_SECONDS = Histogram(
 
 SENT_BYTES = Counter(
     "spegel_gossip_registry_sent_bytes",
-    "Blob and manifest bytes sent to clients, by source.",
+    "Blob and manifest bytes sent to containerd. `outcome` is their source, such as `local` or `peer`.",
     ["kind", "outcome"],
 )
 
@@ -36,20 +36,20 @@ for _kind in ("blob", "manifest"):
 
 DELIVERIES = Counter(
     "spegel_gossip_registry_blob_deliveries",
-    "Blob responses sent to clients, by how they ended. Client disconnects are normal for cancelled pulls.",
+    "Blob responses sent to containerd, by how they ended. Disconnects are normal for cancelled pulls.",
     ["ending"],
 )
 
 RENEWALS = Counter(
     "spegel_gossip_registry_renewals",
-    "Manifest downloads that the mirror left to the registry, by outcome. They keep the registry from "
-    "deleting an image as unused.",
+    "Manifests that the mirror deliberately made containerd download from the registry, because some "
+    "registries delete images that nobody has pulled recently.",
     ["outcome"],
 )
 
 TAGS_REFUSED = Counter(
     "spegel_gossip_registry_tags_refused",
-    "Requests to resolve a tag that the mirror left to the registry because of --tag-policy, by policy.",
+    "Times that the setting `--tag-policy` forbade the mirror to resolve a tag without the registry.",
     ["policy"],
 )
 
@@ -69,9 +69,8 @@ PROBES = Counter(
 
 TEST_PULLS = Counter(
     "spegel_gossip_registry_test_pulls",
-    "Test pulls that the mirror ran through containerd to confirm a registry outage, by result. Each asks "
-    "for a random digest, so containerd counts it as failed. If the result is `unknown_status` or `unclear`, "
-    "the mirror assumes that the registry is up.",
+    "Pulls of a nonexistent image, which test whether containerd can reach a registry. Results include "
+    "`answered` (such as a 404) and `failed` (no response). To containerd, each is a failed pull.",
     ["result"],
 )
 

@@ -67,7 +67,8 @@ FAILURES_BEFORE_WARNING: Final = 2
 
 STRANDED = Gauge(
     "spegel_gossip_startup_taint_stuck",
-    "1 for each Node whose startup taint is overdue and cannot be removed.",
+    "1 for each Node from which the mirror repeatedly fails to remove the startup taint, which keeps pods "
+    "off new Nodes.",
     ["tainted_node"],
 )
 

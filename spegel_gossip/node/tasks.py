@@ -101,7 +101,8 @@ TASKS: Final = {
 
 FAILURES = Counter(
     "spegel_gossip_task_failures",
-    "Unhandled exceptions in optional tasks. The task restarts, and the node keeps running.",
+    "Unhandled exceptions in background tasks, such as updating hosts.toml. The task restarts, and the "
+    "mirror keeps running.",
     ["task"],
 )
 

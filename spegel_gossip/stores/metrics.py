@@ -2,7 +2,10 @@
 
 from prometheus_client import Counter, Gauge, Histogram
 
-CONNECTED = Gauge("spegel_gossip_store_connected", "1 if the content store is connected, otherwise 0.")
+CONNECTED = Gauge(
+    "spegel_gossip_store_connected",
+    "1 if the mirror is connected to its content store (normally containerd), otherwise 0.",
+)
 BLOBS = Gauge("spegel_gossip_store_blobs", "Blobs in the content store.")
 BLOB_BYTES = Gauge("spegel_gossip_store_blob_bytes", "Total size of the blobs in the content store.")
 TAGS = Gauge("spegel_gossip_store_tags", "Tags whose image is fully stored on this node.")

@@ -9,14 +9,15 @@ from prometheus_client import Counter, Gauge, Histogram
 
 BYTES = Counter(
     "spegel_gossip_transfer_bytes",
-    "Bytes of blobs and manifests transferred between this node and its peers, by direction and source.",
+    "Bytes of blobs and manifests exchanged with peers. For sent bytes, `source` is how the mirror read "
+    "them, such as `file` or `partial` (an unfinished download).",
     ["direction", "source"],
 )
 
 ARRIVED_BYTES = Counter(
     "spegel_gossip_transfer_arrived_bytes",
-    "Bytes of blobs and manifests that this node pulled, by origin "
-    "(the registry, a peer with a complete copy, or a peer with a partial copy).",
+    "Bytes that this node pulled from the registry (`upstream`), or from a peer's `complete` or `partial` "
+    "copy.",
     ["origin"],
 )
 
@@ -51,7 +52,7 @@ SOURCE_SWITCHES = Counter(
 
 MISSES = Counter(
     "spegel_gossip_directory_misses",
-    "Times that a peer returned 404 for a blob that this node expected it to have.",
+    "Unexpected 404 responses from peers to blob requests. `outcome` is always `reported`.",
     ["outcome"],
 ).labels("reported")
 
@@ -66,46 +67,48 @@ Counter("spegel_gossip_transfer_hedges", "Unused and always 0. Kept for existing
 
 HELD = Gauge(
     "spegel_gossip_transfer_requests_held",
-    "Blob and manifest requests that are waiting for their first byte.",
+    "Blob and manifest downloads on this node that are waiting for their first byte from a peer.",
 )
 
 BANS = Counter(
     "spegel_gossip_transfer_bans",
-    "Times that a peer was banned for sending part of a blob that failed verification.",
+    "Times that this node blamed a peer for a downloaded blob that did not match its digest.",
 )
 
 RECEIVED_BYTES = BYTES.labels("received", "peer")
 
 FETCHES = Counter(
     "spegel_gossip_lookup_fetches",
-    "Responses that told this node where to download a blob from, by verdict.",
+    "Coordinators' responses to this node: use the registry (`lease`), a peer's complete copy (`read`) or a "
+    "partial copy (`attach`), or `wait`. `silent` means no response.",
     ["verdict"],
 )
 
 LEASES = Counter(
     "spegel_gossip_lookup_leases",
-    "Events in the downloads that this node coordinates, by type. For example, it permits a node to fetch a "
-    "blob from the registry, or sends that node to a peer.",
+    "Events on this node as coordinator, such as granting a lease (`granted`) or referring a member to a "
+    "peer (`attached`).",
     ["what"],
 )
 
 LEASES_HELD = Gauge(
     "spegel_gossip_lookup_leases_held",
-    "Active leases that this node tracks. A lease permits one node to download a blob from the registry.",
+    "Active leases for the blobs that this node coordinates.",
 )
 
 REQUESTS_WAITING = Gauge(
     "spegel_gossip_lookup_fetches_waiting",
-    "Blob download requests that are waiting for this node to assign them a source.",
+    "Requests from members that are waiting for this node, as coordinator, to assign a download source.",
 )
 
 PULL_TRANSITIONS = Counter(
     "spegel_gossip_transfer_pull_transitions",
-    "Decisions about whether a pull downloads from peers or from the registry, by reason.",
+    "Steps in choosing between peers and the registry during a pull, by reason. One pull can take several.",
     ["reason"],
 )
 
 YIELDS = Counter(
     "spegel_gossip_transfer_yields",
-    "Blob responses ended early so that containerd could start a more urgent download from the registry.",
+    "Blob responses that the mirror interrupted so that containerd, which limits concurrent downloads, "
+    "could start a registry download for the cluster.",
 )

@@ -39,7 +39,7 @@ from spegel_gossip.cli.output import print_line
     "--picture",
     metavar="FILE",
     type=click.Path(path_type=Path, dir_okay=False),
-    help="Save an SVG screenshot of the moment with the most concurrent transfers.",
+    help="Save the demo's terminal display as an SVG, at the moment with the most transfers.",
 )
 def demo(nodes: int, size: int, seed: int, keep: bool, picture: Path | None) -> None:
     """Run a registry and a small cluster on this machine, and test pulls, a node crash and an outage.

@@ -32,7 +32,7 @@ from spegel_gossip.util.wakeups import sleep_until_beat
 
 REQUESTS = Counter(
     "spegel_gossip_admin_requests",
-    "Requests on the admin socket, by status code.",
+    "Requests from commands such as `spegel-gossip status` to the mirror, by status code.",
     ["status"],
 )
 

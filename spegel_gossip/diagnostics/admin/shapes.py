@@ -1,7 +1,7 @@
 """The JSON documents of the admin socket.
 
 `--json` prints them unchanged, so they are a public interface: keys are added, never renamed.
-docs/reference/commands.md#json-output lists them.
+docs/reference/commands.md#json-output lists their top-level keys.
 """
 
 from __future__ import annotations

@@ -56,8 +56,8 @@ SYNC_INTERVAL: Final = 5.0
 
 CROSS_ZONE_BYTES = Counter(
     "spegel_gossip_cross_zone_bytes",
-    "Bytes that this node received from peers in other zones, including warm images and spare copies. It "
-    "stays 0 while nodes have no zone.",
+    "Bytes received from peers in other topology zones, including warm images and spare copies. A transfer "
+    "counts only if both nodes have a zone.",
 )
 
 

@@ -31,8 +31,8 @@ log = structlog.get_logger(__name__)
 
 SHED = Counter(
     "spegel_gossip_requests_shed",
-    "Requests whose connection was closed because the node lacked a resource, or because the same request "
-    "had just caused an internal error.",
+    "Incoming requests dropped because the mirror ran out of a resource such as threads, or because an "
+    "earlier request for that URL had just caused an internal error.",
 )
 
 ACCEPT_BACKOFF: Final = 0.2

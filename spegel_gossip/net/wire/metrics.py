@@ -8,7 +8,7 @@ from prometheus_client import Counter, Gauge
 
 DATAGRAMS = Counter(
     "spegel_gossip_wire_datagrams",
-    "UDP datagrams sent to peers or accepted from them, by kind and direction.",
+    "UDP datagrams sent to peers or accepted from them.",
     ["kind", "direction"],
 )
 DATAGRAM_BYTES = Counter(
@@ -38,7 +38,7 @@ REFUSED = Counter(
 )
 CLOCKS_CORRECTED = Counter(
     "spegel_gossip_wire_clocks_corrected",
-    "Times a request was re-signed because a peer's clock was more than 30 seconds off.",
+    "Requests resent with an adjusted timestamp, because the peer's clock differed by more than 30 seconds.",
 )
 EVICTED = Counter(
     "spegel_gossip_wire_connections_displaced",

@@ -34,7 +34,7 @@ from spegel_gossip.util.wakeups import sleep_until_beat
 
 CHANGES = Counter(
     "spegel_gossip_hosts_changes",
-    "hosts.toml files written or removed to restore the mirror's configuration.",
+    "hosts.toml files that the running mirror changed: `written` or `removed`.",
     ["change"],
 )
 FAILURES = Counter(

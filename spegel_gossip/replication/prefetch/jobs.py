@@ -37,7 +37,7 @@ from spegel_gossip.replication.prefetch.private import PrivateImages
 
 PULLS = Counter(
     "spegel_gossip_prefetch_pulls",
-    "Prefetch pulls on this node, by outcome.",
+    "Pulls that the command `spegel-gossip prefetch` started on this node.",
     ["outcome"],
 )
 

@@ -21,7 +21,7 @@ log = structlog.get_logger(__name__)
 
 COPIES = Counter(
     "spegel_gossip_spare_copies",
-    "Attempts to replicate an image to this node for --min-copies, by outcome.",
+    "Attempts to store a spare copy on this node.",
     ["outcome"],
 )
 

@@ -25,7 +25,8 @@ from spegel_gossip.util.wakeups import sleep_until_beat
 
 UNDER_REPLICATED = Gauge(
     "spegel_gossip_under_replicated_images",
-    "Images with fewer complete copies than --min-copies. Each image is counted by only one node.",
+    "Images with fewer complete copies than the setting `--min-copies` requires. Each image is counted by "
+    "only one node.",
 )
 
 REPLICATION_INTERVAL: Final = 1.0

@@ -43,9 +43,7 @@ from spegel_gossip.util.wakeups import next_beat
 
 log = structlog.get_logger(__name__)
 
-WARM_IMAGES = Gauge(
-    "spegel_gossip_warm_images", "Images that this node keeps unpacked for --warm or --warm-updates."
-)
+WARM_IMAGES = Gauge("spegel_gossip_warm_images", "Warm images on this node.")
 WARMING = Gauge(
     "spegel_gossip_warming",
     "1 while this node is looking for images to unpack in advance, or has not yet unpacked them all; "

@@ -6,7 +6,7 @@ from prometheus_client import Counter, Gauge, Histogram
 
 LOOKUPS = Counter(
     "spegel_gossip_lookups",
-    "Lookups of which nodes have a digest or tag, by key type and outcome.",
+    "Lookups of which nodes have a digest or tag.",
     ["kind", "outcome"],
 )
 LOOKUP_SECONDS = Histogram(
@@ -22,12 +22,13 @@ HEDGES = Counter(
 )
 RECORDS = Gauge(
     "spegel_gossip_directory_records",
-    "Directory records stored on this node, by kind. Each record maps a digest or tag to one node.",
+    "Directory records stored on this node. Each says that a node has a digest or tag (`complete`), or no "
+    "longer has it (`withdrawn`).",
     ["kind"],
 )
 ADVERTISED = Gauge(
     "spegel_gossip_directory_advertised",
-    "Entries that this node advertises: digests, tags, and metadata such as a tag's latest digest.",
+    "Digests, tags and items of image metadata that this node announces to the cluster.",
 )
 RING_MEMBERS = Gauge(
     "spegel_gossip_ring_members",
@@ -47,15 +48,17 @@ MOVED = Counter(
 )
 PURGES = Counter(
     "spegel_gossip_tag_purges",
-    "Tag purges applied on this node, whichever node the purge command was run on.",
+    "Times that the command `spegel-gossip purge`, run on any node, made this node forget a tag's digest.",
 )
 REFUSED = Counter(
     "spegel_gossip_directory_records_refused",
-    "Directory records dropped because a table was full. Lookups may then miss nodes that have the content.",
+    "Directory records dropped because this node reached its limit on records. Lookups may then miss nodes "
+    "that have the content.",
 )
 FACTS_EVICTED = Counter(
     "spegel_gossip_facts_evicted",
-    "Metadata entries about removed images that this node dropped because a table was full.",
+    "Times that this node reached its limit on metadata about deleted images, and forgot an entry, such as "
+    "a tag's last digest.",
 )
 BATCHES = Counter(
     "spegel_gossip_directory_streams",

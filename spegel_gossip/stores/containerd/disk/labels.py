@@ -31,7 +31,7 @@ from spegel_gossip.stores.containerd.store import ContainerdStore
 
 KEPT_BYTES = Gauge(
     "spegel_gossip_kept_layer_bytes",
-    "Size of the layers that containerd would have discarded but the mirror keeps.",
+    "Size of the layers that the mirror protects from containerd's setting `discard_unpacked_layers`.",
 )
 
 KEEP_LABEL: Final = f"{GC_REFERENCE}spegel-gossip."
