@@ -5,7 +5,9 @@ inspects the runtime's configuration and hosts.toml files, and connects to the m
 also catch common faults before the first pull.
 
 Programs such as Talos and `ctr` pull into CRI's namespace without hosts.toml. So a bypass without a cause is
-no fault if CRI itself asks the mirror.
+no fault if CRI itself asks the mirror. A test pull shows whether CRI does, but only if `_default/hosts.toml`
+lists the mirror. Without that entry, a mirror in the host's network passes the check if it has received any
+request since containerd started.
 """
 
 from __future__ import annotations

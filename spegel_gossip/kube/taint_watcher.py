@@ -3,9 +3,10 @@
 A new node's own sidecar normally removes the taint sooner (`taint_sidecar.py`). This module covers a pod that
 never starts, and a taint that returns later.
 
-Only a few members, the *watchers*, talk to the API server. Every member ranks the live members by the hash of
-their names, and the first ones that have `--startup-taint` watch. They need no agreement and no handover,
-because a removal is idempotent, and its deadline follows from the Node's age.
+Only a few members, the *watchers*, talk to the API server, because a watch from every node would burden it.
+Every member ranks the live members by the hash of their names, and the first ones that have `--startup-taint`
+watch. They need no agreement and no handover, because a removal is idempotent, and its deadline follows from
+the Node's age.
 
 A mirror without peers would always rank first, and with the peer port closed that is every mirror. It
 therefore ranks the addresses that its seeds list instead. Static seeds list only a few nodes, which may all

@@ -5,6 +5,9 @@ sockets stay open while a thread waits for a hung disk. The watchdog therefore h
 socket, and shuts it down. containerd sees a FIN and continues at the registry. The node listens again as soon
 as its loop turns, so a false alarm costs no restart.
 
+The event loop opens files in the content store itself, so a hang of containerd's disk can block the loop.
+That is acceptable, because the same hang would block pulls with no mirror too.
+
 This file runs as a script. To stay small, it imports little, and nothing from the package.
 """
 

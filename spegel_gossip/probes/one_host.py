@@ -238,7 +238,11 @@ class _Exchange:
         )
 
     def _is_like_containerd(self) -> bool:
-        """Return whether containerd would have met the error of the last request too."""
+        """Return whether containerd would have met the error of the last request too.
+
+        A probe sends the headers in hosts.toml only to their own host. A request to another host may have
+        failed because it lacked those headers, so its failure does not count as an outage.
+        """
         endpoint = self._endpoint
         if self._kind.is_check and self._status and endpoint.is_cache:
             # containerd never requests the API's root, and a cache need not have one below a path.

@@ -1,4 +1,7 @@
-"""Ends a login's test pulls once one is refused, because registries lock accounts."""
+"""Ends a login's test pulls once one is refused, because registries lock accounts.
+
+The mirror never probes with made-up credentials either, because the registry could ban the node's address.
+"""
 
 from __future__ import annotations
 

@@ -5,6 +5,19 @@ containerd's proxy. So a probe can fail although containerd would get through. T
 test pull fails too, at each host at which the probe has failed. The mirror never sends a login itself, so a
 probe with a login is a test pull too.
 
+What containerd gets from the host decides whether the host counts as down:
+
+- No connection, no response, a server error or a web page: the host is down.
+- A login challenge or a TLS error, where the probe did not get that far: the host is up, and probes are
+  blocked.
+- A refusal of the credentials in containerd's configuration: the test pull is repeated without credentials.
+- A 404 or another 4xx: the host may be up, or may fail only for images that exist. `_probe_again` decides.
+- No result within `TEST_TIMEOUT`: the host is down only if the probe also took over `SLOW_PROBE` to fail.
+- Anything else: the outage is not confirmed.
+
+A test pull is impossible if containerd has no CRI. It is needless if the mirror runs outside a pod and can
+read containerd's environment. In both cases, one more probe replaces the test pull.
+
 A test pull can miss that a host has moved in these cases:
 
 - The old address still runs the registry, and fails only for the images that it has.

@@ -7,6 +7,10 @@ that stores nothing either. That request is a `HEAD` if possible, because a `GET
 
 containerd normally tries every host and reports one error, so a cache's error could pass for the registry's.
 The pull's requests come to the mirror first, which therefore chooses their `Route`.
+
+Newer releases of containerd do not cancel a DNS lookup when its pull ends. A test pull can leave a lookup
+pending, whose timeout then fails a pod's pull. containerd 2.3 and 2.4 repeat the lookup only for the last
+host in hosts.toml, and kubespray and MicroK8s list another host after Docker Hub.
 """
 
 from __future__ import annotations

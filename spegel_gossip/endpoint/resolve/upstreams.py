@@ -197,7 +197,7 @@ class Upstreams:
         return known.round_trip if (known := self.probes.registries.get(registry)) else 0.0
 
     def _start_check(self, name: Reference) -> ProbeRun | None:
-        """Return the check that a pull waits for, or None if the latest check suffices."""
+        """Start a check for a pull, or join the running check. Return None if the latest check suffices."""
         registry = self.probes.registry(name.registry)
         if registry.check is None or trio.current_time() - registry.check.started_at >= CHECK_INTERVAL:
             registry.check = self.probes.start(name, ProbeKind.PING)

@@ -5,6 +5,10 @@ CPU. So an ack can shorten a distance, but only the kernel's timing of a new con
 
 Gossip needs a thousand seconds to ping a thousand members. A node therefore connects to a sample of them at
 once, and to all others only if one turns out to be at another site.
+
+With 1,000 nodes and 160 ms between two regions, measuring all members takes up to 11 s. If only a few members
+are far away, the sample may miss them all. The node measures such a member later, after a gossip ping to that
+member has been slow.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 A small JSON file in the state directory stores member addresses and the boot number, which must increase with
 every restart. If the file is missing, damaged or unwritable, the node relies on its seeds and its clock.
+
+A new node retries joining at short intervals, because it is about to pull most of its images.
 """
 
 from __future__ import annotations

@@ -47,7 +47,7 @@ MAX_REFUSALS: Final = 64
 BROKEN_TTL: Final = 30.0
 """Seconds for which a target is shed after its handler failed in mid-response.
 
-containerd repeats such a request, and fails the pull after three responses without a byte.
+containerd repeats such a request, and fails the pull at the fourth response without a byte.
 """
 
 MAX_BROKEN: Final = 256

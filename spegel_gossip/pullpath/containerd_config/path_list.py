@@ -3,6 +3,10 @@
 Its version does not tell, because a fix (containerd/containerd#14168) may be backported. The pull names a
 registry that is too long for a file name, so containerd's search for hosts.toml fails with the path that it
 tried. If that directory is missing, containerd dials port 0 on loopback. Nothing leaves the node.
+
+While containerd does not split the list, the mirror may put `_default` into the first directory. After an
+upgrade to a containerd that splits the list, that `_default` hides the later directories until the mirror
+runs again.
 """
 
 from __future__ import annotations

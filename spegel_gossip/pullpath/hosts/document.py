@@ -15,6 +15,13 @@ settings. It reads the file as follows (see its `remotes/docker/config/hosts.go`
 - If there is no hosts.toml, it uses the certificate files in the registry's folder.
 - containerd 1.6 also uses those certificates if hosts.toml has no `[host]` table.
 - From 2.1, a `dial_timeout` gives its host a separate HTTP client, with tokens of its own.
+
+The edit changes containerd's behaviour in two cases:
+
+- A file has settings but no `[host]` table. Before the edit, containerd 1.6.20 uses only the folder's
+  certificates, and 2.x uses only the file's settings. After the edit, both use the settings. They also use
+  the folder's certificates, unless the file names other certificates.
+- A host is written as `"URL" = {...}` under `[host]`. containerd 1.6 tries that host before the mirror.
 """
 
 from __future__ import annotations

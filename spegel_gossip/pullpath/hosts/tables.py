@@ -1,4 +1,7 @@
-"""Finds the tables in the text of a valid TOML document, in one pass."""
+"""Finds the tables in the text of a valid TOML document, in one pass.
+
+No TOML library can remove one `[host."URL"]` table if unrelated tables lie between the host tables.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Advertises the images that this node stores, and counts each image's copies across the cluster."""
+"""Advertises the images that this node stores, and counts each image's copies across the cluster.
+
+Copies are counted separately for each platform of an image. A warm image does not count as a copy.
+"""
 
 from __future__ import annotations
 

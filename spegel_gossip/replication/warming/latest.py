@@ -14,6 +14,9 @@ A message carries the sender's clock, and the receiver shifts the times in it to
 and clocks need not agree.
 
 Only nodes of the same platform warm each other, because no other node has the layers.
+
+Later pulls of an image are not announced, because each announcement costs a message to every member. A new
+node learns of earlier images only by asking random members, so it may learn late of an image that few hold.
 """
 
 from __future__ import annotations

@@ -70,7 +70,11 @@ STREAM_AFTER_FAILURES: Final = 2
 """Consecutive lost datagrams before falling back to TCP, in case UDP is blocked."""
 
 MAX_OWN_RECORDS: Final = 100_000
-"""Maximum number of keys that this node advertises. Equal to the receiver's `MAX_RECORDS_PER_HOLDER`."""
+"""Maximum number of keys that this node advertises. Equal to the receiver's `MAX_RECORDS_PER_HOLDER`.
+
+Tags and facts have twice this room, and filling it takes over 15,000 images on one node. Other nodes may then
+not learn that a tag has moved.
+"""
 
 
 @dataclass(frozen=True, slots=True)

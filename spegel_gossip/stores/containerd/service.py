@@ -63,7 +63,10 @@ MAX_LISTED_BLOBS = 500_000
 """The maximum number of blobs to list from containerd. A busy node has a few thousand."""
 
 MAX_IMAGES = 50_000
-"""The maximum number of images to list from containerd. Further images are not shared with peers."""
+"""The maximum number of images to list from containerd. Further images are not shared with peers.
+
+If a filter excludes an image beyond this limit, the mirror withholds its layers only if it saw the pull.
+"""
 
 MAX_MESSAGE_BYTES = 64 * 1024 * 1024
 """The maximum size of a gRPC response, enough for 50,000 images. containerd's own default is 16 MiB."""

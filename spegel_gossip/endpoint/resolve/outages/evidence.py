@@ -162,6 +162,7 @@ class Evidence:
 
     @property
     def are_probes_blocked(self) -> bool:
+        """Whether containerd passes a step at which probes fail. If so, first attempts wait for no probe."""
         return self._blocked_step is not None
 
     def may_probes_prove(self, now: float) -> bool:

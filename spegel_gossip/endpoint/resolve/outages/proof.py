@@ -5,6 +5,15 @@ The proof of silence begins when a pull's probe has waited `TEST_TIMEOUT` at one
 
 Repositories do not share their failures, although that would save requests. If they did, a repository that
 fails at random would lose the check of its pull secrets whenever another repository is down.
+
+A proof can outlast its outage. After a registry has timed out, a pull waits only 1 s for its own probe, so a
+slow registry can count as down for 10 s after it recovers. If probes are blocked, only a test pull notices
+the recovery. That takes `TEST_INTERVAL` if the registry was returning errors. If the registry was timing out,
+it takes `TEST_TIMEOUT` plus the registry's response time.
+
+A request normally counts as failed after `PROBE_PATIENCE`. Directly after a timeout, `TEST_TIMEOUT` suffices.
+
+If only manifest requests hang, each pull attempt takes 61 s, and delays the node's queued pulls.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 A survey shows whether probes can complete, whether a repository or an image is public, and whether the
 registry behind a pull-through cache is reachable. Checks reveal none of that.
+
+At startup, a mirror surveys the registries of its node's images.
 """
 
 from __future__ import annotations

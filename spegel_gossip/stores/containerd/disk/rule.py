@@ -5,6 +5,10 @@ The rule upholds three laws. If two laws conflict, the earlier law wins:
 1. The mirror's content never causes an eviction. It is deleted when pulls or other data need the space.
 2. The mirror's content never makes the kubelet remove an image that no pull can restore.
 3. Running images keep their layers.
+
+The mirror removes no pulled image, and never takes extra space to trigger the kubelet's garbage collection.
+A large pull can use up the free space before the kubelet removes unused images. The mirror must then delete
+kept layers of running images.
 """
 
 from __future__ import annotations
