@@ -37,8 +37,8 @@ class Results:
     def origin(self) -> str:
         """Say on which release, machine and interpreter the values read so far were measured."""
         return " ".join(
-            f"{_listed(f'`{name}`' for name in sorted(names))} ran on release {release} and {processor}, "
-            f"with {interpreter}."
+            f"{_listed(f'`{name}`' for name in sorted(names))} measured spegel-gossip {release} "
+            f"with {interpreter} (CPUs: {processor})."
             for (release, processor, interpreter), names in sorted(self._runs.items())
         )
 

@@ -94,7 +94,7 @@ def headline(saved: Results) -> Rows:
             *("rollouts", "slow-", "cold, "),
         ),
         (
-            "**A peer has the image.** Three nodes on 50 Mbit/s links pull it, with the same registry.",
+            "**A peer has the image.** Three nodes on 50 Mbit/s links pull it. The registry is slow.",
             *("rollouts", "slow-", "held, "),
         ),
         (
@@ -112,21 +112,22 @@ def headline(saved: Results) -> Rows:
             *("gigabit", "", "cold, "),
         ),
         (
-            "**A slow node, first image.** Six nodes pull 28 MB, and the first has a tenth of the others' "
-            "bandwidth. Only the fast nodes are timed.",
+            "**A slow node.** Six nodes pull 28 MB. The node that starts first has a tenth of the others' "
+            "bandwidth, and only the others are timed.",
             *("uneven", "small_image_first-", ""),
         ),
     ):
         yield title, *(cell(benchmark, part + one, prefix) for one in CONTESTANTS)
     yield (
-        "**The next image,** when that node knows that it is slow. Only spegel-gossip was timed again.",
+        "**A second image** on those nodes. The slow node now leaves the download to a faster node. Only "
+        "spegel-gossip was timed again.",
         cell("uneven", "small_image_first-no_mirror", ""),
         cell("uneven", "small_image_first-spegel", ""),
         cell("uneven", "small_image_first-ours", "next image, "),
     )
     yield (
-        "**A rolling update** with a fast registry and `warmUpdates`. Four slow nodes pull 12 MB one by one, "
-        "and their waits are added up.",
+        "**A rolling update** with a fast registry and warm updates. Four nodes with slow links and disks "
+        "pull 12 MB one by one, and their pull times are added up.",
         *(cell("updates", f"one_by_one-{one}", "", "wait, ") for one in CONTESTANTS),
     )
 
@@ -164,10 +165,10 @@ def _far_rows(saved: Results, prefix: str, titles: dict[str, str], columns: dict
 def far(saved: Results, milliseconds: int = 80) -> Rows:
     titles = {
         "held": "a peer holds the image",
-        "new": "a new image, on one node",
-        "small layers": "two new small layers, on one node",
-        "herd": "a new image, on four nodes at once",
-        "update": "a rolling update of two small layers on four nodes, with the waits added up",
+        "new": "one node pulls a new image",
+        "small layers": "one node pulls an update of two small layers",
+        "herd": "four nodes pull a new image together",
+        "update": "four nodes pull that small update in turn, and their times are added up",
         "always": "`imagePullPolicy: Always`, with the image on the node",
     }
     return _far_rows(saved, f"pulls_{milliseconds}", titles, FAR_COLUMNS)
@@ -189,9 +190,9 @@ def rollouts(saved: Results) -> Rows:
     yield "case", "registry", *COLUMNS
     for case, title in {
         "cold": "all four pull a new image",
-        "first": "the same, as the cluster's first pull",
+        "first": "all four pull, before any mirror has measured the registry's speed",
         "held": "one node holds it, and three pull",
-        "new node": "a fifth node joins, and pulls at once",
+        "new node": "a fifth node joins, and immediately pulls what the others hold",
     }.items():
         for registry in ("slow", "fast"):
             # Only our mirrors learn from a first pull.
@@ -229,7 +230,7 @@ def warm(saved: Results) -> Rows:
             UPDATES[case],
             *(with_wide_range(saved.values("updates", f"{case}-{one}", WAIT), 2) for one in UPDATE_COLUMNS),
         )
-    yield "the first wave alone", *cells(UPDATES, "first wave, pulls")
+    yield "the wait of the first wave", *cells(UPDATES, "first wave, pulls")
     yield "copies", *cells(UPDATES, "copies")
 
 
@@ -266,10 +267,10 @@ def busy(saved: Results) -> Rows:
     }.items():
         yield title, *(spread(saved.values("busy", f"{part}-ours", name)) for name in names[:2])
     copies, busy_nodes, idle_nodes = (spread(saved.values("busy", "half_busy-ours", one)) for one in names)
-    yield "80 MB of programs with 100m, and only two nodes are busy", copies, busy_nodes
-    yield "the two idle nodes among them", "", idle_nodes
+    yield "80 MB of programs with 100m, if two of the nodes are idle: the busy nodes", copies, busy_nodes
+    yield "the idle nodes in that run", "", idle_nodes
     copies = spread(saved.values("busy", "first_herd-ours", "copies"))
-    yield "no busy pods, but eight new mirrors pull 100 MB on the same cores", copies, ""
+    yield "no busy pods, but eight nodes compete for the two cores to pull 100 MB", copies, ""
 
 
 @table
@@ -291,13 +292,13 @@ def uneven(saved: Results) -> Rows:
     def cell(part: str, prefix: str = "") -> str:
         return _timed(saved, "uneven", part, f"{prefix}seconds", f"{prefix}registry copies")
 
-    yield "case", *COLUMNS, "its next image"
+    yield "case", *COLUMNS, "spegel-gossip, second image"
     for case, title in {
-        "slow_link": "one has 40 Mbit/s",
-        "slow_link_first": "the same, and it starts first",
-        "small_image_first": "the same, with an image of 28 MB",
-        "large_layers_first": "the same, with four nodes and three layers of 20 MB",
-        "slow_holder": "one node reads from a holder that uploads at 20 Mbit/s",
+        "slow_link": "all nodes start together",
+        "slow_link_first": "the slow node starts first",
+        "small_image_first": "the slow node starts first, and the image is 28 MB",
+        "large_layers_first": "the slow node starts first, and four nodes pull three 20 MB layers",
+        "slow_holder": "only two nodes: one pulls, and the other has the image but uploads at 20 Mbit/s",
     }.items():
         next_image = cell(f"{case}-ours", "next image, ") if case.endswith("_first") else "not measured"
         yield title, *(cell(f"{case}-{one}") for one in CONTESTANTS), next_image
@@ -490,10 +491,10 @@ def overhead(saved: Results) -> str:
     return (
         f"Copying an image from a peer takes {min(ratios):.1f} to {max(ratios):.1f} times Spegel's CPU time, "
         "depending on the links and on how many nodes read at once. "
-        f"A new image takes {new_image('ours')} CPU seconds per GB: least with the fast registry, and most "
-        f"with the slow registry. Spegel takes {new_image('spegel')}, because it leaves those bytes to the "
-        "registry. In a roll-out, a mirror's "
-        f"resident memory peaks at {ours:.0f} MiB, against {spegel:.0f} MiB."
+        f"For a new image, a mirror uses {new_image('ours')} CPU seconds per GB: least with the fast "
+        f"registry, and most with the slow registry. Spegel uses {new_image('spegel')}, because a new image "
+        "does not pass through Spegel. In a roll-out, a mirror's "
+        f"resident memory peaks at {ours:.0f} MiB, and Spegel's at {spegel:.0f} MiB."
     )
 
 

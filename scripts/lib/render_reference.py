@@ -41,8 +41,8 @@ METRIC_PREFIX = "spegel_gossip_"
 PORTS = {
     "registry": ("TCP", "`127.0.0.1`", "containerd's pulls"),
     "router": ("UDP and TCP", "the node's", "gossip and transfers between nodes"),
-    "metrics": ("TCP", "`127.0.0.1`; with the chart also the node's", "status page, metrics, health probes"),
-    "cleanup": ("TCP", "a cleanup pod's", "the uninstall hook reports that the node is clean"),
+    "metrics": ("TCP", "`127.0.0.1` and the node's", "status page, metrics, health probes"),
+    "cleanup": ("TCP", "a cleanup pod's", "progress checks between the pods of an uninstall"),
 }
 """Protocol, address and purpose of each port under the chart's `service`."""
 

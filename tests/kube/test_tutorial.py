@@ -45,7 +45,9 @@ class Reader:
         command = self.remaining.pop(0)
         assert containing in command
         output = self.type(command)
-        self._printed[command] = re.search(shown, output, re.DOTALL)[0].replace(HOST, EXAMPLE_HOST)
+        printed = re.search(shown, output, re.DOTALL)[0].replace(HOST, EXAMPLE_HOST)
+        padding = " " * (len(EXAMPLE_HOST) - len(HOST))  # keeps a table's header above its columns
+        self._printed[command] = re.sub(r"^IMAGE", f"IMAGE{padding}", printed)
         return output
 
     def update_page(self):

@@ -60,7 +60,7 @@ def test_every_referenced_document_exists():
         found
         for file in files
         for found in re.findall(
-            r"(?:\bdocs|\{DOCS\})/([a-z0-9_/-]+\.(?:md|svg))(#[a-z0-9-]+)?", file.read_text(errors="ignore")
+            r"(?:\bdocs|\{DOCS\})/([a-z0-9_/-]+\.(?:md|svg))(#[a-z0-9_-]+)?", file.read_text(errors="ignore")
         )
     }
     pages = {name: DOCS / name for name, _ in named}
