@@ -119,15 +119,15 @@ def headline(saved: Results) -> Rows:
     ):
         yield title, *(cell(benchmark, part + one, prefix) for one in CONTESTANTS)
     yield (
-        "**A second image** on those nodes. The slow node now leaves the download to a faster node. Only "
-        "spegel-gossip was timed again.",
+        "**A second image** on those nodes. The slow node remembers that it was slow, and lets a faster node "
+        "download. The results for no mirror and Spegel repeat the row above.",
         cell("uneven", "small_image_first-no_mirror", ""),
         cell("uneven", "small_image_first-spegel", ""),
         cell("uneven", "small_image_first-ours", "next image, "),
     )
     yield (
         "**A rolling update** with a fast registry and warm updates. Four nodes with slow links and disks "
-        "pull 12 MB one by one, and their pull times are added up.",
+        "take turns to pull a 12 MB update. The result is the sum of their pull times.",
         *(cell("updates", f"one_by_one-{one}", "", "wait, ") for one in CONTESTANTS),
     )
 
@@ -135,7 +135,7 @@ def headline(saved: Results) -> Rows:
 @table
 def gigabit(saved: Results) -> Rows:
     yield "case", "", *COLUMNS
-    for case, title in {"cold": "a new image", "held": "one node holds it"}.items():
+    for case, title in {"cold": "a new image", "held": "a peer has the image"}.items():
         for name in ("seconds", "download seconds", "copies", "CPU seconds per GB"):
             yield title * (name == "seconds"), name, *comparison(saved, "gigabit", "", f"{case}, {name}")
 
@@ -168,7 +168,7 @@ def far(saved: Results, milliseconds: int = 80) -> Rows:
         "new": "one node pulls a new image",
         "small layers": "one node pulls an update of two small layers",
         "herd": "four nodes pull a new image together",
-        "update": "four nodes pull that small update in turn, and their times are added up",
+        "update": "four nodes pull the two-layer update in turn (sum of the four times)",
         "always": "`imagePullPolicy: Always`, with the image on the node",
     }
     return _far_rows(saved, f"pulls_{milliseconds}", titles, FAR_COLUMNS)
@@ -190,8 +190,8 @@ def rollouts(saved: Results) -> Rows:
     yield "case", "registry", *COLUMNS
     for case, title in {
         "cold": "all four pull a new image",
-        "first": "all four pull, before any mirror has measured the registry's speed",
-        "held": "one node holds it, and three pull",
+        "first": "all four pull a new image, with newly started mirrors",
+        "held": "one node has the image, and three pull it",
         "new node": "a fifth node joins, and immediately pulls what the others hold",
     }.items():
         for registry in ("slow", "fast"):
@@ -230,8 +230,8 @@ def warm(saved: Results) -> Rows:
             UPDATES[case],
             *(with_wide_range(saved.values("updates", f"{case}-{one}", WAIT), 2) for one in UPDATE_COLUMNS),
         )
-    yield "the wait of the first wave", *cells(UPDATES, "first wave, pulls")
-    yield "copies", *cells(UPDATES, "copies")
+    yield "all roll-outs: the wait of the first wave", *cells(UPDATES, "first wave, pulls")
+    yield "all roll-outs: copies", *cells(UPDATES, "copies")
 
 
 @table
@@ -267,10 +267,14 @@ def busy(saved: Results) -> Rows:
     }.items():
         yield title, *(spread(saved.values("busy", f"{part}-ours", name)) for name in names[:2])
     copies, busy_nodes, idle_nodes = (spread(saved.values("busy", "half_busy-ours", one)) for one in names)
-    yield "80 MB of programs with 100m, if two of the nodes are idle: the busy nodes", copies, busy_nodes
-    yield "the idle nodes in that run", "", idle_nodes
+    yield (
+        "80 MB of programs with 100m, on two busy and two idle nodes (the busy nodes' time)",
+        copies,
+        busy_nodes,
+    )
+    yield "the same run (the idle nodes' time)", "", idle_nodes
     copies = spread(saved.values("busy", "first_herd-ours", "copies"))
-    yield "no busy pods, but eight nodes compete for the two cores to pull 100 MB", copies, ""
+    yield "no busy pods, but eight nodes share two cores while they pull 100 MB", copies, "not compared"
 
 
 @table
@@ -297,7 +301,7 @@ def uneven(saved: Results) -> Rows:
         "slow_link": "all nodes start together",
         "slow_link_first": "the slow node starts first",
         "small_image_first": "the slow node starts first, and the image is 28 MB",
-        "large_layers_first": "the slow node starts first, and four nodes pull three 20 MB layers",
+        "large_layers_first": "the slow node starts first, with four nodes in all and three 20 MB layers",
         "slow_holder": "only two nodes: one pulls, and the other has the image but uploads at 20 Mbit/s",
     }.items():
         next_image = cell(f"{case}-ours", "next image, ") if case.endswith("_first") else "not measured"
@@ -461,8 +465,8 @@ def membership(saved: Results) -> Rows:
 def gain(saved: Results) -> str:
     none, _, ours = (saved.median("rollouts", f"slow-{one}", "cold, seconds") for one in CONTESTANTS)
     return (
-        f"From a slow registry, four nodes pull a new image in **{ours:.0f} s instead of {none:.0f} s** "
-        "([results](#results))."
+        f"From a slow registry, four nodes pull a new image in **{ours:.0f} s, against {none:.0f} s** "
+        "with no mirror ([results](#results))."
     )
 
 
@@ -492,8 +496,8 @@ def overhead(saved: Results) -> str:
         f"Copying an image from a peer takes {min(ratios):.1f} to {max(ratios):.1f} times Spegel's CPU time, "
         "depending on the links and on how many nodes read at once. "
         f"For a new image, a mirror uses {new_image('ours')} CPU seconds per GB: least with the fast "
-        f"registry, and most with the slow registry. Spegel uses {new_image('spegel')}, because a new image "
-        "does not pass through Spegel. In a roll-out, a mirror's "
+        f"registry, and most with the slow registry. Spegel uses only {new_image('spegel')} seconds per GB, "
+        "because containerd downloads a new image without Spegel. In a roll-out, a mirror's "
         f"resident memory peaks at {ours:.0f} MiB, and Spegel's at {spegel:.0f} MiB."
     )
 
