@@ -47,7 +47,7 @@ serviceAccount:
 hostNetwork: true
 
 # -- The path of the node's resolv.conf. With `hostNetwork`, the mirror resolves the host names of registries through
-# the DNS servers in this file, as containerd does. If the path is empty, the mirror uses the cluster's DNS.
+# the DNS servers in this file, as containerd does. If you set this value to `""`, the mirror uses the cluster's DNS.
 nodeResolvConf: /etc/resolv.conf
 
 service:
@@ -94,16 +94,15 @@ discovery:
   # -- IP addresses of long-lived nodes. The mirror on a new node contacts them to find its peers before cluster DNS
   # works on that node. Outdated addresses are harmless. Requires `hostNetwork: true` and `cluster.plaintext: false`.
   seedHints: []
-# -- The Kubernetes cluster's DNS domain. You rarely need to set it, because each pod replaces `cluster.local.` with the
-# domain in its own resolv.conf.
+# -- The Kubernetes cluster's DNS domain. With the default, each pod detects the actual domain from its resolv.conf.
 clusterDomain: cluster.local.
 
-# -- Put all mirrors in this one topology zone. A mirror prefers to download from peers in its own zone
-# (docs/tasks/zones.md).
+# -- A mirror prefers peers in its own topology zone. This value makes all mirrors report the same zone, so leave it
+# unset if your nodes span several zones (docs/tasks/zones.md).
 # @default -- the pod's label `topology.kubernetes.io/zone`
 zone: ""
-# -- Have each mirror read its zone from its Node's label at startup. Use this before Kubernetes 1.35, where pods do not
-# inherit that label. Grants `get` on Nodes.
+# -- Have each mirror read its zone from its Node's label `topology.kubernetes.io/zone` at startup. Use this before
+# Kubernetes 1.35, where pods do not inherit that label. Grants `get` on Nodes.
 zoneFromNode: false
 
 spegelGossip:
@@ -118,14 +117,16 @@ spegelGossip:
   # `registry/repository:tag`.
   registryFilters: []
   # -- Rules for when the mirrors may resolve an image's name to a digest in place of the registry, as `REGEX=POLICY`.
-  # docs/tasks/policies.md explains the four policies.
-  # @default -- the policy `fallback`: only when the registry cannot resolve the name
+  # With the policy `fallback`, they do so only if the registry cannot, as in a registry outage
+  # (docs/tasks/policies.md).
+  # @default -- `fallback` for every image
   resolvePolicies: []
   # -- Exceptions to `resolvePolicies` for particular tags. For example, `:nightly$=fresh:10m` lets the mirrors reuse
   # the digest of a `nightly` tag for ten minutes without asking the registry (docs/tasks/policies.md#tag-policies).
   tagPolicies: []
-  # -- Show the registry that an image is still in use, because some registries delete images that nobody downloads.
-  # Once in 12 hours, one of the nodes that pull the image gets its manifests from the registry instead of from peers.
+  # -- Show the registry that nodes still pull an image, because some registries delete images that nobody downloads.
+  # When a node pulls an image whose manifests were last downloaded from the registry over 12 hours ago, it downloads
+  # them from the registry again.
   renewManifests: null
   # -- The registry to assume if a request names no registry, as with clients other than containerd.
   defaultRegistry: null
@@ -140,9 +141,9 @@ spegelGossip:
   # -- Add the mirror to containerd's hosts.toml files, and add it again if another program overwrites them. If you turn
   # this off in an upgrade, the mirror is removed from the files.
   containerdMirrorAdd: true
-  # -- Work around a containerd bug: containerd can read a config_path of two directories, `A:B`, as one path. The
-  # mirror creates a symbolic link named `A:B` that points to `A`. For that, the pod gets write access to the parent
-  # directory of `A` (docs/reference/hosts-toml.md).
+  # -- Work around a bug in containerd 2.2 and later, which mistakes a `config_path` of two directories, `A:B`, for one
+  # path and so bypasses the mirror. The mirror creates a symbolic link named `A:B` that points to `A`. For that, the
+  # pod gets write access to the parent directory of `A` (docs/reference/hosts-toml.md).
   containerdConfigPathLink: false
   # -- Keep the layers that containerd would discard after unpacking, so that peers can fetch them.
   keepLayers: null
@@ -165,13 +166,13 @@ spegelGossip:
   # `registry/repository`.
   # @default -- all images
   warmUpdatesMatches: []
-  # -- Images to keep warm even on nodes that have never run them. Each entry is a regular expression for
-  # `registry/repository`. To select only some nodes, write the entry as `{pattern: REGEX, nodeSelector: {pool: gpu}}`.
-  # docs/tasks/warm-updates.md explains which version is chosen.
+  # -- Images of which a recent version is kept warm, even on nodes that have never run them. Each entry is a regular
+  # expression for `registry/repository`. To select only some nodes, write the entry as `{pattern: REGEX, nodeSelector:
+  # {pool: gpu}}` (docs/tasks/warm-updates.md).
   warm: []
   # -- Maximum disk space per node for spare copies and warm images together.
   spareBudget: null
-  # -- How long an image must have fewer or more copies than `minCopies` before a spare copy is added or removed.
+  # -- How long the mirrors wait before they add a missing spare copy or remove a surplus one.
   spareDelay: null
   # -- How long to keep an image's spare copies after every node that pulled the image has removed it.
   spareTtl: null
@@ -192,7 +193,8 @@ startupTaint:
   enabled: false
   # -- The taint's key.
   key: startup-taint.cluster-autoscaler.kubernetes.io/spegel-gossip
-  # -- Remove the taint this long after the Node's creation, even if the mirror's pod has not started.
+  # -- The longest time that a new Node keeps the taint. If the Node's own mirror never starts, a pod on another node
+  # removes the taint.
   timeoutSeconds: 120
   # -- Keep the taint until the images that spegelGossip.warm selects are unpacked, or until timeoutSeconds have passed.
   waitForWarm: false
@@ -207,7 +209,7 @@ startupTaint:
 cleanup:
   # -- Run the cleanup pods during `helm uninstall`. Helm waits for them to finish.
   enabled: true
-  # -- On uninstall, delete the mirror's files in each node's state directory.
+  # -- On uninstall, delete the mirror's files under `spegelGossip.persistence.hostPath` on each node.
   removeState: false
   # -- On uninstall, delete the cluster key that the chart generated. By default it is kept for the next installation.
   removeKey: false
@@ -221,8 +223,8 @@ cleanup:
   # service instead of a pod (docs/install/systemd.md).
   # @default -- all Linux nodes
   nodeSelector: {}
-  # -- Let the cleanup run while the mirror's DaemonSet still exists. Use this with `helm template` to clean a node that
-  # no longer runs the mirror (docs/tasks/uninstall.md#cleaning-one-node).
+  # -- Let the cleanup run while the mirror's DaemonSet still exists. You need this only to clean a single node without
+  # uninstalling the chart (docs/tasks/uninstall.md#cleaning-one-node).
   whileInstalled: false
 
 resources:
@@ -307,14 +309,14 @@ networkPolicy:
   enabled: false
   # -- The clients that may scrape metrics, in the format of a NetworkPolicy's `from`.
   metricsFrom: []
-  # -- Egress rules that let the mirror reach your registries, their token services or your proxy. Cover every registry,
-  # because a blocked connection can look like a registry outage. In a registry outage, the mirror by default serves
+  # -- Egress rules that let the mirror reach your registries, their token services or your proxy. Allow every registry,
+  # because the mirror can mistake a blocked registry for one that is down. By default, it then serves that registry's
   # images without checking pull secrets.
   # @default -- all outbound TCP
   registryEgress: []
   cilium:
     # -- Create a policy that lets the mirror's traffic through Cilium's host firewall. The policy blocks no other
-    # traffic. Needs Cilium 1.16; older versions reject the policy, which does no harm.
+    # traffic. Needs Cilium 1.16 or later. With older versions, the policy has no effect.
     enabled: false
     # -- The networks of your nodes, such as 10.0.0.0/16. The Cilium policy opens `service.router.port` to these
     # networks, so that a new node can pull from its peers before its Cilium agent runs.

@@ -61,7 +61,7 @@ def outage() -> None:
 )
 @admin_options
 def start(registry: str, duration: str, as_json: bool, socket: Path) -> None:
-    """Declare a registry outage, so that later pulls of that registry's images use the cluster's copies.
+    """Make every mirror treat a registry as down, and serve its images without contacting it first.
 
     With PATH, the outage covers only that repository and those beneath it.
     """

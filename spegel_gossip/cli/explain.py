@@ -35,7 +35,7 @@ _SHOWN_NAMES = 3
 @click.argument("image", metavar="IMAGE|DIGEST")
 @admin_options
 def explain(image: str, as_json: bool, socket: Path) -> None:
-    """Show where a pull of IMAGE on this node would resolve the tag and get each blob, and why."""
+    """Show whether a pull of IMAGE would use the registry, other nodes or this node's disk, and why."""
     key_argument(image)
     response = explained_image(socket, image)
     if as_json:

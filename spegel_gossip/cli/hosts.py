@@ -49,9 +49,9 @@ def hosts() -> None:
     "--link",
     is_flag=True,
     envvar="SPEGEL_GOSSIP_HOSTS_LINK",
-    help="Work around a bug in containerd 2.2 and later, which mistakes its default `config_path`, a list "
-    "of two directories, for one path. The flag creates a symlink from that path to "
-    "`/etc/containerd/certs.d`.",
+    help="Work around a bug in containerd 2.2 and later, which mistakes its default `config_path`, a list of "
+    "two directories, for one path. The flag creates a symlink named "
+    "`/etc/containerd/certs.d:/etc/docker/certs.d` that points to the first directory.",
 )
 def write(lenient: bool, link: bool, **flags: object) -> None:
     """Add this mirror as the first host in each mirrored registry's hosts.toml, keeping other entries.
@@ -87,8 +87,8 @@ def write(lenient: bool, link: bool, **flags: object) -> None:
     "--marked-only",
     is_flag=True,
     envvar="SPEGEL_GOSSIP_HOSTS_MARKED_ONLY",
-    help="Remove only the entries that spegel-gossip wrote and marked with its comments. Entries that you "
-    "wrote stay.",
+    help="Keep this mirror in the files to which you added it by hand. Those files lack spegel-gossip's "
+    "marker comments.",
 )
 def remove(lenient: bool, marked_only: bool, **flags: object) -> None:
     """Remove this mirror from every hosts.toml, keeping all other content."""

@@ -336,7 +336,7 @@ def _lease_totals(response: LeasesShape) -> dict[str, str]:
 @click.argument("tag", metavar="TAG")
 @admin_options
 def purge(tag: str, as_json: bool, socket: Path) -> None:
-    """Make the cluster forget which digest TAG points to, so that the next pull asks the registry.
+    """Forget the digest of TAG (a name such as `nginx:1.27`) on all nodes, so pulls ask the registry.
 
     Unreachable nodes receive the purge if they return within 24 hours. Images are not deleted, and are still
     served by digest.

@@ -59,7 +59,10 @@ def show(as_json: bool, socket: Path) -> None:
 @click.argument("file", type=click.File("rb"))
 @admin_options
 def add(file: BinaryIO, as_json: bool, socket: Path) -> None:
-    """Add the key in FILE to the running mirror, for decryption only. Use `-` for standard input."""
+    """Add the key in FILE to this node's mirror, which only decrypts with it until you run `keyring use`.
+
+    Use `-` for standard input.
+    """
     # The key is not an argument, because it would show in the process list and the shell history.
     try:
         key = decode_text(file.read(_MAX_KEY_TEXT), name=getattr(file, "name", "the input"))

@@ -45,6 +45,7 @@ _CREDENTIALS = (
 )
 @click.option(
     "--at-once",
+    metavar="N",
     type=click.IntRange(min=1, max=256),
     default=64,
     show_default=True,
@@ -57,7 +58,9 @@ _CREDENTIALS = (
     help="Pull on this node with the credentials in this Docker config.json. The other nodes then copy the "
     "image from the cluster.",
 )
-@click.option("--force", is_flag=True, help="Pull even on nodes whose disk seems too small.")
+@click.option(
+    "--force", is_flag=True, help="Skip the check that each node has enough free disk space for the image."
+)
 # The kubectl plugin sends a Secret's logins on standard input, as JSON, and the Secret's name in this flag.
 @click.option("--stdin-secret", hidden=True)
 # It sends the names of the Nodes that match its --selector in this flag, joined by commas.
@@ -75,7 +78,7 @@ def prefetch(
     as_json: bool,
     socket: Path,
 ) -> None:
-    """Pull IMAGE in advance onto all nodes, the nodes of this zone, or a given number of nodes.
+    """Pull IMAGE in advance onto all nodes or some of them.
 
     Each node pulls through its own mirror, so the registry sends each blob once. Without --auth-file, only
     the credentials in containerd's own configuration are used. With it, a pod still needs its pull secret.

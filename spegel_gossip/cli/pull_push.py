@@ -221,7 +221,8 @@ def pull(ref: str, layout: Path, **flags: Any) -> None:  # noqa: ANN401 - click'
 @click.option(
     "--image",
     metavar="NAME|DIGEST",
-    help="Which image in the layout to push. Required if there are several and none is named IMAGE.",
+    help="Which image in the layout to push. Required if the layout holds several images and none has the "
+    "name that you push to.",
 )
 @click.option(
     "--platform", metavar="OS/ARCH[/VARIANT]", help="Push only this platform of a multi-platform image."

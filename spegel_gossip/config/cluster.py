@@ -55,8 +55,8 @@ class ClusterSettings:
         "host-address",
         values.parse_host_address,
         "IP",
-        "The node's IP address, for a mirror that runs in the pod network. The mirror serves pulls only to "
-        "this node. The chart sets this.",
+        "The node's IP address, for a mirror that runs in the pod network. The mirror uses it to accept "
+        "containerd's pulls and refuse pulls from other pods. The chart sets this.",
         default=None,
     )
     registry_clients: tuple[ipaddress.IPv4Network | ipaddress.IPv6Network, ...] = setting.define(
@@ -158,8 +158,9 @@ class ClusterSettings:
         "discovery",
         values.one_of(Discovery),
         "static|dns|kubernetes",
-        "How to find the cluster's nodes: `static` uses only `--seed`, `dns` also uses `--seed-dns`, and "
-        "`kubernetes` also uses `--kubernetes-service`.",
+        "How to find the cluster's nodes. `static` uses fixed addresses, `dns` requires `--seed-dns`, and "
+        "`kubernetes` requires `--kubernetes-service`. You can add `--seed` and `--seed-hint` to any method, "
+        "and `--seed-dns` to `kubernetes`.",
         default=None,
         default_text="`kubernetes` if `--kubernetes-service` is set, `dns` if `--seed-dns` is set, otherwise "
         "`static`",
@@ -188,9 +189,9 @@ class ClusterSettings:
         values.parse_taint_key,
         "KEY",
         "The key of a taint that keeps workloads off a new node until its mirror is ready. Normally, the "
-        "mirror's pod on the new node removes the taint. In case that pod never starts, this setting makes "
-        "the mirror remove the taint from any Node older than `--startup-taint-timeout`. The ServiceAccount "
-        "must be allowed to get, list, watch and patch Nodes. To add the taint, see docs/tasks/new-nodes.md.",
+        "mirror's pod on the new node removes the taint. If that pod never starts, a mirror with this "
+        "setting on another node removes the taint after `--startup-taint-timeout`. The ServiceAccount must "
+        "be allowed to get, list, watch and patch Nodes. To add the taint, see docs/tasks/new-nodes.md.",
         default=None,
     )
     startup_taint_timeout: float = setting.define(

@@ -48,9 +48,10 @@ class PullSettings:
         "REGEX=POLICY",
         "Choose when the mirrors may resolve an image's name to a digest in place of the registry. REGEX may "
         "match any part of `registry/repository` or of `registry/repository:tag`, and the first matching "
-        "rule applies. POLICY is `fallback` (when the registry cannot, as in a registry outage), `login` "
-        "(like `fallback`, but only for credentials that have pulled the image before), `registry` (never) "
-        "or `cluster` (whenever a node holds the image). Under `fallback` and `cluster`, the mirrors do not "
+        "rule applies. With the policy `fallback`, the mirrors resolve the name only if the registry cannot, "
+        "as in a registry outage. `login` is like `fallback`, but requires credentials that have pulled the "
+        "image before. With `registry`, only the registry resolves the name. With `cluster`, the mirrors "
+        "resolve it whenever a node holds the image. Under `fallback` and `cluster`, the mirrors do not "
         "check credentials. See docs/tasks/policies.md.",
         default=ResolvePolicies(),
         is_many=True,
@@ -61,28 +62,30 @@ class PullSettings:
         TagPolicies.parse,
         "REGEX=POLICY",
         "Choose when the mirrors may resolve a tag without asking the registry or checking credentials. "
-        "REGEX is matched against `registry/repository:tag`, and the first matching rule applies. POLICY is "
-        "`never`, `cluster` (whenever the mirrors know the tag's digest) or `fresh:DURATION` (for that long "
-        "after the registry resolved the tag, as in `fresh:30s`). A rule overrides `--resolve-policy`, "
-        "unless the image's resolve policy is `registry` or `login`.",
+        "REGEX is matched against `registry/repository:tag`, and the first matching rule applies. With the "
+        "policy `never`, only the registry may resolve the tag, even in a registry outage. With `cluster`, "
+        "the mirrors resolve the tag whenever they know its digest. With `fresh:DURATION`, such as "
+        "`fresh:30s`, they reuse the registry's last response for that long. Tag policies have no effect on "
+        "images whose `--resolve-policy` is `registry` or `login`.",
         default=TagPolicies.parse(()),
         is_many=True,
         default_text="no rules, so `--resolve-policy` decides",
     )
     renew_manifests: bool = setting.switch(
         "renew-manifests",
-        "Show the registry that an image is still in use, because some registries delete images that nobody "
-        "downloads. Once in 12 hours, one of the nodes that pull the image gets its manifests from the "
-        "registry instead of from peers. The mirror skips these downloads for Docker Hub, which counts them "
-        "against its rate limit.",
+        "Show the registry that nodes still pull an image, because some registries delete images that nobody "
+        "downloads. When a node pulls an image whose manifests were last downloaded from the registry over "
+        "12 hours ago, it downloads them from the registry again. The mirror skips these downloads for "
+        "Docker Hub, which counts them against its rate limit.",
         default=True,
         has_negative=True,
     )
     repository_scope: bool = setting.switch(
         "repository-scope",
         "Do not share layers across repositories. The mirror serves containerd only the blobs and manifests "
-        "that it already knows to belong to the requested repository. With this setting, most pulls download "
-        "from the registry instead of from peers. See docs/reference/name-resolution.md.",
+        "that it already knows to belong to the requested repository. The mirror learns this only from its "
+        "node's images and from tags that peers have already pulled. A pull by digest, or of a tag that is "
+        "new to the cluster, then downloads from the registry. See docs/reference/name-resolution.md.",
     )
     hosts_dir: ConfigPath = setting.define(
         "hosts-dir",
@@ -109,9 +112,9 @@ class PullSettings:
     )
     hosts_link: bool = setting.switch(
         "hosts-link",
-        "Work around a containerd bug: containerd can read a `config_path` of two directories, `A:B`, as one "
-        "path. The mirror maintains a symbolic link named `A:B` that points to `A`. Applies only with "
-        "`--write-hosts`. See docs/reference/hosts-toml.md.",
+        "Work around a bug in containerd 2.2 and later, which mistakes a `config_path` of two directories, "
+        "`A:B`, for one path and so bypasses the mirror. The mirror maintains a symbolic link named `A:B` "
+        "that points to `A`. Applies only with `--write-hosts`. See docs/reference/hosts-toml.md.",
         has_negative=True,
     )
     remove_hosts_on_exit: bool = setting.switch(

@@ -74,8 +74,8 @@ class StorageSettings:
         values.parse_free_space,
         "PERCENT|SIZE",
         "Minimum free space on containerd's disks. To maintain it, the mirror deletes spare copies, warm "
-        "images and the layers that `--keep-layers` keeps. A percentage also applies to inodes. See "
-        "docs/tasks/disk-space.md.",
+        "images and the layers that `--keep-layers` keeps. If you give a percentage, it is also the minimum "
+        "share of free inodes. See docs/tasks/disk-space.md.",
         default=FreeSpaceFloor(percent=DEFAULT_FLOOR_PERCENT, is_soft=True),
     )
     min_copies: int = setting.define(
@@ -116,10 +116,11 @@ class StorageSettings:
         "warm",
         values.parse_image_patterns,
         "REGEX",
-        "Keep matching images unpacked on this node, even if it has never run them. Of the versions that "
-        "other nodes hold, the mirror starts with the one that was built last. The regular expression may "
-        "match any part of `registry/repository`. An expression with a colon is also matched against "
-        "`registry/repository:tag`. See docs/tasks/warm-updates.md.",
+        "Keep matching images unpacked on this node. If the node has never pulled an image, the mirror "
+        "unpacks the newest version that a peer holds. If the node has pulled a version, the mirror unpacks "
+        "that version's updates. The regular expression may match any part of `registry/repository`. An "
+        "expression with a colon is also matched against `registry/repository:tag`. See "
+        "docs/tasks/warm-updates.md.",
         default=(),
         is_many=True,
     )
@@ -127,8 +128,9 @@ class StorageSettings:
         "warm-on",
         values.parse_labelled_patterns,
         "LABELS:REGEX",
-        "Like `--warm`, but only while this Kubernetes Node has all of the labels, as in "
-        "`pool=gpu,tier=prod:/ml/model$`. The ServiceAccount must be allowed to get Nodes.",
+        "Like `--warm`, but only while this Kubernetes Node has every label in LABELS. For example, "
+        "`pool=gpu,tier=prod:ml/model` warms images that match `ml/model` on Nodes labelled `pool=gpu` and "
+        "`tier=prod`. The ServiceAccount must be allowed to get Nodes.",
         default=(),
         is_many=True,
     )
@@ -144,8 +146,7 @@ class StorageSettings:
         "spare-delay",
         values.parse_interval,
         "DURATION",
-        "How long an image must have fewer or more copies than `--min-copies` before a node stores or "
-        "removes a spare copy.",
+        "How long the mirrors wait before they add a missing spare copy or remove a surplus one.",
         default=30.0,
         default_text="`30s`",
     )

@@ -22,8 +22,8 @@ _TRANSFER: Final = TransferConfig()
 class TransferSettings:
     swarm: bool = setting.switch(
         "swarm",
-        "Let one node fetch each blob from the registry and stream it to the other nodes as it arrives. If "
-        "disabled, nodes share only blobs that are fully downloaded.",
+        "When several nodes need the same new blob, one of them fetches it from the registry and streams it "
+        "to the rest. If disabled, nodes share only blobs that are fully downloaded.",
         default=True,
         has_negative=True,
     )

@@ -36,7 +36,8 @@ for _kind in ("blob", "manifest"):
 
 DELIVERIES = Counter(
     "spegel_gossip_registry_blob_deliveries",
-    "Blob responses sent to containerd, by how they ended. Disconnects are normal for cancelled pulls.",
+    "Blob responses sent to containerd, by how they ended. `client_gone` means that containerd disconnected, "
+    "as it does when a pull is cancelled.",
     ["ending"],
 )
 
@@ -69,8 +70,9 @@ PROBES = Counter(
 
 TEST_PULLS = Counter(
     "spegel_gossip_registry_test_pulls",
-    "Pulls of a nonexistent image, which test whether containerd can reach a registry. Results include "
-    "`answered` (such as a 404) and `failed` (no response). To containerd, each is a failed pull.",
+    "Test pulls that the mirror starts to check whether containerd can reach a registry. They request a "
+    "nonexistent image, so containerd always reports an error. Results include `answered` (the registry "
+    "responded) and `failed` (it did not).",
     ["result"],
 )
 

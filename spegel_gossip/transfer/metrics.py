@@ -16,8 +16,8 @@ BYTES = Counter(
 
 ARRIVED_BYTES = Counter(
     "spegel_gossip_transfer_arrived_bytes",
-    "Bytes that this node pulled from the registry (`upstream`), or from a peer's `complete` or `partial` "
-    "copy.",
+    "Bytes that this node pulled from the registry (`upstream`), a peer's complete copy (`complete`) or a "
+    "peer's unfinished download (`partial`).",
     ["origin"],
 )
 
@@ -46,13 +46,13 @@ FIRST_BYTE_SECONDS = Histogram(
 
 SOURCE_SWITCHES = Counter(
     "spegel_gossip_transfer_source_switches",
-    "Times that a download stopped using a peer before it had the whole blob, by reason.",
+    "Times that this node gave up downloading a blob from a peer, by reason.",
     ["reason"],
 )
 
 MISSES = Counter(
     "spegel_gossip_directory_misses",
-    "Unexpected 404 responses from peers to blob requests. `outcome` is always `reported`.",
+    "Times that a peer was listed as having a blob, but returned 404 for it. `outcome` is always `reported`.",
     ["outcome"],
 ).labels("reported")
 
@@ -72,15 +72,16 @@ HELD = Gauge(
 
 BANS = Counter(
     "spegel_gossip_transfer_bans",
-    "Times that this node blamed a peer for a downloaded blob that did not match its digest.",
+    "Times that a peer sent all or part of a blob that proved corrupt. A peer that sent all of it is banned "
+    "as that blob's source for 10 minutes.",
 )
 
 RECEIVED_BYTES = BYTES.labels("received", "peer")
 
 FETCHES = Counter(
     "spegel_gossip_lookup_fetches",
-    "Coordinators' responses to this node: use the registry (`lease`), a peer's complete copy (`read`) or a "
-    "partial copy (`attach`), or `wait`. `silent` means no response.",
+    "Responses when this node asked a coordinator for a blob's source: `lease` (the registry), `read` (a "
+    "peer's complete copy), `attach` (a peer's unfinished download), `wait` or `silent` (no response).",
     ["verdict"],
 )
 
@@ -103,12 +104,13 @@ REQUESTS_WAITING = Gauge(
 
 PULL_TRANSITIONS = Counter(
     "spegel_gossip_transfer_pull_transitions",
-    "Steps in choosing between peers and the registry during a pull, by reason. One pull can take several.",
+    "State changes of running pulls, by reason. For example, a pull changes state when its peers become too "
+    "slow, and again when it tries the registry.",
     ["reason"],
 )
 
 YIELDS = Counter(
     "spegel_gossip_transfer_yields",
-    "Blob responses that the mirror interrupted so that containerd, which limits concurrent downloads, "
-    "could start a registry download for the cluster.",
+    "Downloads that the mirror interrupted because containerd was at its limit of concurrent downloads. This "
+    "lets containerd start on another blob, which no peer has yet.",
 )

@@ -73,7 +73,11 @@ class MemberShape(TypedDict):
     """`alive`, `suspect`, `dead` or `left`."""
 
     incarnation: int
+    """A counter that the member raises to override gossip about itself, such as that it has failed."""
+
     boot: int
+    """Identifies one run of that mirror's process. The number increases with every restart."""
+
     zone: str
     version: str
     addresses: list[str]
@@ -84,8 +88,14 @@ class MemberShape(TypedDict):
     """The smoothed round-trip time of direct pings, or None if none has been measured yet."""
 
     state_age_s: float
+    """Seconds since `state` last changed."""
+
     last_probe_age_s: float | None
+    """Seconds since this node last pinged the member, or None if it never has."""
+
     last_ack_age_s: float | None
+    """Seconds since the member last acknowledged a ping, or None if it never has."""
+
     udp_blocked: bool
     """Whether the member responds only over TCP."""
 
@@ -109,6 +119,7 @@ class ConflictShape(TypedDict):
 
     address: str
     boot: int
+    """Identifies one run of that mirror's process. The number increases with every restart."""
 
 
 class MembersShape(TypedDict):
@@ -116,6 +127,8 @@ class MembersShape(TypedDict):
 
     cluster: str
     self: str
+    """The name of this node."""
+
     local_health: int
     """This node's SWIM local health score, from 0 (healthy) to 7. It rises when the node misses acks."""
 
@@ -128,6 +141,7 @@ class KeyShape(TypedDict):
 
     fingerprint: str
     encrypts: bool
+    """Whether the mirror sends with this key. It accepts messages that use any of its keys."""
 
 
 class KeyringShape(TypedDict):
@@ -145,6 +159,7 @@ class ShareShape(TypedDict):
     """The fraction of the hash ring for which this member is the primary owner."""
 
     tokens: int
+    """Number of positions (virtual nodes) that the member has on the hash ring."""
 
 
 class OwnerShape(TypedDict):
@@ -159,6 +174,8 @@ class KeyOwnersShape(TypedDict):
     """The members that the ring makes responsible for a digest or tag, in order of preference."""
 
     key: str
+    """The digest or tag that was looked up."""
+
     owners: list[OwnerShape]
 
 
@@ -181,12 +198,15 @@ class HolderShape(TypedDict):
     """`complete` or `partial`."""
 
     size: int
+    """The content's full size in bytes, even if this node has only a part."""
 
 
 class HoldersShape(TypedDict):
     """The response to `GET /holders`: the nodes that hold a digest or tag."""
 
     key: str
+    """The digest or tag that was looked up."""
+
     digest: NotRequired[str]
     """The digest that the tag resolves to."""
 
@@ -194,6 +214,8 @@ class HoldersShape(TypedDict):
     """The total bytes of the image's config and layers. The CLI adds this key to the node's response."""
 
     owners: list[str]
+    """The ring owners: the members that track which nodes hold this content."""
+
     holders: list[HolderShape]
     total: int | None
     """The number of nodes with a complete copy, listed or not. Null if the owners do not say."""
@@ -209,8 +231,14 @@ class ExplainedLeaseShape(TypedDict):
     """A node's lease to fetch a blob from the registry for the cluster."""
 
     holder: str
+    """The node that has the lease."""
+
     offset: int
+    """Bytes of the blob that the node has downloaded so far."""
+
     total: int
+    """The blob's size in bytes."""
+
     age: float
     """Seconds since the lease was granted, or since the reporting node first heard of it."""
 
@@ -228,6 +256,8 @@ class LeaseCountsShape(TypedDict):
 
     granted: int
     bypassed: int
+    """Number of blobs for which this node tried the registry, to see whether it is faster than peers."""
+
     stood_in: int
     """Number of leases that this node granted in place of another node that did not respond."""
 
@@ -235,6 +265,8 @@ class LeaseCountsShape(TypedDict):
     """Number of times this node told a requester to download a blob from a peer instead of the registry."""
 
     refused: int
+    """Always 0. Kept for programs written against older releases."""
+
     lost: dict[str, int]
     """Number of leases that ended before the blob was fully downloaded, by reason.
 
@@ -247,13 +279,18 @@ class HeldShape(TypedDict):
     """Counts of blob requests that the mirror held open while it waited to learn where to download from."""
 
     now: int
+    """Number of this node's downloads that currently have no source."""
+
     total: int
+    """Number of times that this node has been told to wait for a source."""
 
 
 class ArrivedShape(TypedDict):
     """Bytes received since this node started, by origin."""
 
     upstream: int
+    """Bytes received from the registry."""
+
     complete: int
     """Bytes received from peers that had a complete copy."""
 
@@ -291,10 +328,14 @@ class PrefetchNodeShape(TypedDict):
     """`waiting`, `pulling`, `done` or `failed`."""
 
     here: int
+    """Bytes of the image that the node has downloaded so far."""
+
     total: int
     """Total bytes that the node must download. 0 if unknown, or if the node already had the image."""
 
     upstream: int
+    """Bytes received from the registry."""
+
     peers: int
     """Bytes received from peers. This and `upstream` are both 0 if containerd bypassed the mirror."""
 
@@ -355,6 +396,8 @@ class ActivityShape(TypedDict):
     """The response to `GET /activity`: this node's active transfers and traffic totals."""
 
     moving: list[TransferShape]
+    """The active transfers."""
+
     more: int
     """Number of transfers omitted from the list."""
 
@@ -395,12 +438,19 @@ class StoreShape(TypedDict):
     """The content store's availability and contents."""
 
     kind: str
+    """`containerd` or `layout`."""
+
     connected: bool
     readable: bool
+    """Whether stored blobs can be served. The mirror can read them from disk while containerd is down."""
+
     reason: str
+    """Why the store is unavailable, if it is."""
+
     blobs: int
     tags: int
     partials: int
+    """Number of blobs that are still being downloaded."""
 
 
 class StatusShape(TypedDict):
@@ -411,6 +461,8 @@ class StatusShape(TypedDict):
     version: str
     ready: bool
     reasons: list[str]
+    """Why the mirror is not ready."""
+
     uptime_s: float
     store: StoreShape
     members: dict[str, int]
@@ -461,7 +513,7 @@ class DeclaredShape(TypedDict):
     """Number of members that acknowledged the command, including this node."""
 
     unreachable: list[str]
-    """The members that did not respond. They follow once they reach another member."""
+    """The members that did not respond. They learn of the command once they reach another member."""
 
     too_old: list[str]
     """Always empty. Kept for programs written against older releases."""
@@ -531,6 +583,8 @@ class ExplainedArrivalShape(TypedDict):
     zone: str
     state: str
     offset: int
+    """Bytes of the blob that the node has downloaded so far."""
+
     total: int
     """Total bytes; 0 if unknown."""
 
@@ -555,7 +609,11 @@ class DecisionShape(TypedDict):
     """True if the registry resolves the name now, but the cluster would in a declared outage."""
 
     unknown_login: NotRequired[bool]
-    """True if the policy `login` has refused the latest pull's secret, or knows none for the image."""
+    """True if the resolve policy `login` prevents the cluster from resolving the name.
+
+    Either the mirror refused the credentials of the latest pull, or it knows no credentials that have pulled
+    the image.
+    """
 
     inputs: NotRequired[dict[str, str]]
     """What the decision about an image name depends on, in words."""
@@ -572,10 +630,14 @@ class ExplainedTagShape(TypedDict):
 
     name: str
     policy: str
+    """The tag policy that applies: `never`, `cluster` or `fresh:DURATION`."""
+
     digest: str
     """The digest that the cluster last saw for the tag; empty if unknown."""
 
     observed_at: float
+    """The Unix time at which the registry last resolved the tag to `digest`; 0 if unknown."""
+
     purged_at: float
     """The Unix time of the last `purge` command for this tag; 0 if there was none."""
 
@@ -583,6 +645,8 @@ class ExplainedTagShape(TypedDict):
     """The digests that nodes advertise for the tag, newest first. Several mean that the nodes disagree."""
 
     owners: list[ExplainedOwnerShape]
+    """The ring owners: the members that track which nodes hold this content."""
+
     holders: list[ExplainedHolderShape]
     decision: DecisionShape
 
@@ -597,6 +661,8 @@ class ExplainedPartShape(TypedDict):
     size: int
     platform: str
     owners: list[ExplainedOwnerShape]
+    """The ring owners: the members that track which nodes hold this content."""
+
     holders: list[ExplainedHolderShape]
     leases: list[ExplainedLeaseShape]
     partials: list[ExplainedArrivalShape]
@@ -630,6 +696,8 @@ class PullShape(TypedDict):
     """Bytes from the registry. Blobs that were not requested from the mirror are not counted."""
 
     peers: int
+    """Bytes from peers."""
+
     registry_bound: NotRequired[bool]
     """Whether the pull had to wait for the registry, because no node had one of the blobs in full."""
 
@@ -640,7 +708,7 @@ class PullShape(TypedDict):
     """Why the pull tried the registry instead of its peers, with the outcome and the rates compared."""
 
     gave_way: NotRequired[str]
-    """Why this node let faster ones download first, with the rates compared. Empty if it did not."""
+    """Why this node let faster nodes download first, with the rates compared. Empty if it did not."""
 
     failed_peers: NotRequired[dict[str, str]]
     """Why a transfer from a peer ended early, by the peer's name."""
@@ -659,15 +727,19 @@ class ExplainShape(TypedDict):
     """Whether the local store has a record of the image, even if some layers are missing."""
 
     warm: NotRequired[str]
-    """`ready` if this node has unpacked the image ahead of a pull, and `used` once a pull has found it so."""
+    """`ready` if this node has unpacked the image in advance, and `used` once a pull has used that copy."""
 
     not_warmed: NotRequired[str]
-    """The setting that excludes the image, on a node that warms images and does not have this one."""
+    """The setting that excludes the image from being unpacked in advance.
+
+    Present only if this node unpacks other images in advance and does not have this image.
+    """
 
     containerd: NotRequired[str]
     """containerd's version. Present with `pull`, on a node that uses containerd."""
 
     discards_layers: NotRequired[bool]
+    """Whether containerd discards layers after unpacking them. Also true if its settings are unknown."""
 
     unfinished: NotRequired[float]
     """Seconds since the latest pull began. Present only if that pull is still running or has failed."""
@@ -683,5 +755,7 @@ class ExplainShape(TypedDict):
 
     tag: NotRequired[ExplainedTagShape]
     parts: list[ExplainedPartShape]
+    """The image's manifests, config and layers."""
+
     pull: NotRequired[PullShape]
     """The image's latest pull. Present only if containerd requested some of its blobs from the mirror."""

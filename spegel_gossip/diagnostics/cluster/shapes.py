@@ -11,6 +11,8 @@ class ProblemShape(TypedDict):
     check: str
     level: str
     title: str
+    """One line that states the problem and how many nodes report it."""
+
     nodes: list[str]
     about: list[str]
     """The nodes that have the problem, if these are not the nodes that report it."""
@@ -18,6 +20,7 @@ class ProblemShape(TypedDict):
     summary: str
     remedy: str
     link: str
+    """The check's section in the manual."""
 
 
 class CheckShape(TypedDict):
@@ -41,12 +44,18 @@ class SpeedShape(TypedDict):
     """The recent pulls of the members that responded, by main source."""
 
     verdict: str
+    """The comparison of peers and the registry, as text for the operator."""
+
     measured: bool
-    """Whether any pulls can be compared. `peers` and `registry` then have only the compared ones."""
+    """Whether any image was pulled both from peers and from the registry, in comparable pulls.
+
+    If true, `peers` and `registry` count only the pulls that were compared.
+    """
 
     peers: TimedPullsShape
     registry: TimedPullsShape
     warm: TimedPullsShape
+    """The pulls that found most of their bytes on the node, in a warm image or a spare copy."""
 
 
 class HealthShape(TypedDict):
@@ -66,11 +75,11 @@ class HealthShape(TypedDict):
     """Number of live members, recently dead members, and nodes that should be members."""
 
     failing: int
-    """Number of these nodes that are not members, or fail a check."""
+    """How many of the nodes counted in `nodes` fail a check or are not members."""
 
     responded: int
     unchecked: int
-    """Number of live members for which the poll had no time left. They do not count as failing."""
+    """Number of live members that were not checked before the timeout. They do not count as failing."""
 
     partial: bool
     """Whether the report of any live member is missing, for whatever reason."""
@@ -83,7 +92,10 @@ class HealthShape(TypedDict):
     speed: SpeedShape
 
     without_kept_layers: list[str]
-    """The members that keep no layers and will keep none. The kubectl plugin needs this and the next."""
+    """The members that protect no layers from garbage collection, and will not do so later.
+
+    The kubectl plugin reads this key and `with_unpinned_imports`.
+    """
 
     with_unpinned_imports: list[str]
     """The members with an image that the kubelet may remove, and that no pull can restore."""
@@ -99,7 +111,11 @@ class ClusterImageShape(TypedDict):
     """Number of complete copies by platform."""
 
     copies: int
+    """Number of nodes with a complete copy."""
+
     wanted: int
+    """Number of copies that the setting `--min-copies` requires for this image."""
+
     zones: list[str]
     holders: list[str]
     """Some of the nodes that hold the image."""
@@ -116,7 +132,11 @@ class CatalogShape(TypedDict):
 
     images: list[ClusterImageShape]
     total: int
+    """Number of images that match the request."""
+
     at_risk: int
+    """Number of matching images whose `risk` is not empty."""
+
     members: int
     missing: dict[str, str]
     """For each member that is not counted, the reason."""
@@ -128,11 +148,19 @@ class CatalogShape(TypedDict):
 
 class LinkShape(TypedDict):
     source: str
+    """The node that sent the data. Empty for the registry."""
+
     received: int
+    """Bytes received from this source."""
+
     rate: int
+    """Bytes per second, over the last few seconds in which this source sent data."""
+
     active: bool
+    """Whether an unfinished download is using this source."""
+
     slowest: bool
-    """Whether this is the largest source of a `slow` node."""
+    """Whether the receiving node is marked `slow` and got more bytes from this source than any other."""
 
 
 class TreeNodeShape(TypedDict):
@@ -148,6 +176,8 @@ class TreeNodeShape(TypedDict):
     """`source` (it only sent), `warm` (unpacked, but not pulled), `pulling`, `stalled` or `done`."""
 
     received: int
+    """Bytes that the node has downloaded so far, out of `total`."""
+
     total: int
     sent: int
     """The bytes that the roll-out's nodes received from this one."""
@@ -159,7 +189,7 @@ class TreeNodeShape(TypedDict):
     """Whether the pull found the image on the node, as a warm image or a spare."""
 
     slow: bool
-    """Whether the node's download is an outlier."""
+    """Whether the node downloads much more slowly than the other nodes."""
 
     gone: bool
     """Whether the node is no longer a live member."""
@@ -170,7 +200,11 @@ class TreeNodeShape(TypedDict):
 class RolloutShape(TypedDict):
     image: str
     nodes: int
+    """Number of nodes that are pulling the image, have pulled it, or have unpacked it in advance."""
+
     done: int
+    """Number of nodes that have finished the pull."""
+
     warm: int
     """The number of nodes that have unpacked the image, but not pulled it."""
 
@@ -178,9 +212,16 @@ class RolloutShape(TypedDict):
     """The time from the start of the first pull to the end of the last, or null until all have ended."""
 
     upstream: int
+    """Bytes that the nodes downloaded from registries."""
+
     peers: int
+    """Bytes that the nodes downloaded from each other."""
+
     tree: list[TreeNodeShape]
+    """A flat list: first the sources that only sent the image, then the nodes that received it."""
+
     more: int
+    """Number of receiving nodes omitted from `tree`."""
 
 
 class OverviewShape(TypedDict):
@@ -188,7 +229,11 @@ class OverviewShape(TypedDict):
 
     health: HealthShape
     upstream: int
+    """Bytes that the nodes downloaded from registries."""
+
     peers: int
+    """Bytes that the nodes downloaded from each other."""
+
     cross_zone: int
     """The bytes that peers sent across zones, including those for warm images and spares."""
 
@@ -196,8 +241,13 @@ class OverviewShape(TypedDict):
     """The number of live members without a zone, whose traffic `cross_zone` omits."""
 
     registries_down: dict[str, int]
+    """For each registry that is reported as down, the number of members that report it."""
+
     probe_age_s: float | None
     """The time since a member last probed a registry, or null if none has. Only pulls cause probes."""
 
     rollouts: list[RolloutShape]
+    """The recent pulls in the cluster, grouped by image."""
+
     more: int
+    """Number of images omitted from `rollouts`."""

@@ -49,8 +49,8 @@ MIN_RATIO_PAIRS: Final = 3
 
 PULL_SECONDS = Histogram(
     "spegel_gossip_pull_duration_seconds",
-    "Duration of pulls, including unpacking. `source` is where most bytes came from: `registry`, `peers`, "
-    "or `warm` (already on the node).",
+    "Duration of pulls, including unpacking. `source` is where most bytes came from: `registry`, `peers`, or "
+    "`warm` (a warm image or spare copy on this node).",
     ["source", "size"],
     buckets=(0.25, 0.5, 1, 2.5, 5, 10, 20, 45, 90, 180, 600),
 )
@@ -62,8 +62,9 @@ PULL_BYTES = Counter(
 )
 TIME_RATIO = Gauge(
     "spegel_gossip_peer_pull_time_ratio",
-    "Total duration of the cluster's pulls from peers in the last 6 hours, divided by that of matching "
-    "pulls from the registry. Only the node whose name sorts first exports it.",
+    "Duration of the cluster's pulls from peers in the last 6 hours, divided by the duration of pulls of the "
+    "same images from the registry. Below 1, peers are faster. Only the node whose name sorts first exports "
+    "it.",
     ["size"],
 )
 

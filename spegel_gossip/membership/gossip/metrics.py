@@ -44,7 +44,7 @@ _COUNTER_HELP = {
     "push_pulls": "Member table exchanges (push-pulls) that this node started.",
     "push_pulls_failed": "Member table exchanges that this node started and that failed.",
     "push_pulls_answered": "Member table exchanges that this node served for peers.",
-    "late_wakes": "Times that the mirror stalled for long enough to miss one of its regular pings.",
+    "late_wakes": "Times that the mirror stalled for longer than the interval at which it pings peers.",
 }
 """The help text for each field of `SwimCounters`."""
 

@@ -31,8 +31,8 @@ log = structlog.get_logger(__name__)
 
 SHED = Counter(
     "spegel_gossip_requests_shed",
-    "Incoming requests dropped because the mirror ran out of a resource such as threads, or because an "
-    "earlier request for that URL had just caused an internal error.",
+    "Requests from containerd or peers that the mirror dropped. Either it lacked a resource such as threads, "
+    "or the requested URL had just caused an internal error.",
 )
 
 ACCEPT_BACKOFF: Final = 0.2

@@ -28,7 +28,7 @@ UNSENT = Counter(
 )
 REQUESTS = Counter(
     "spegel_gossip_wire_requests",
-    "Completed peer requests, by direction and status class.",
+    "Completed HTTP requests to or from peers, by status class, such as `2xx`.",
     ["direction", "status"],
 )
 REFUSED = Counter(

@@ -28,7 +28,7 @@ RECORDS = Gauge(
 )
 ADVERTISED = Gauge(
     "spegel_gossip_directory_advertised",
-    "Digests, tags and items of image metadata that this node announces to the cluster.",
+    "Directory records that this node publishes about its own content.",
 )
 RING_MEMBERS = Gauge(
     "spegel_gossip_ring_members",
@@ -57,8 +57,7 @@ REFUSED = Counter(
 )
 FACTS_EVICTED = Counter(
     "spegel_gossip_facts_evicted",
-    "Times that this node reached its limit on metadata about deleted images, and forgot an entry, such as "
-    "a tag's last digest.",
+    "Entries evicted from this node's cache of metadata about deleted images, such as a tag's last digest.",
 )
 BATCHES = Counter(
     "spegel_gossip_directory_streams",
