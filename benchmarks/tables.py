@@ -513,7 +513,7 @@ PARAGRAPHS: dict[str, Callable[[Results], str]] = {
 def render(name: str, saved: Results) -> str:
     try:
         if name in PARAGRAPHS:
-            return fill(PARAGRAPHS[name](saved), PAGE_WIDTH)
+            return fill(PARAGRAPHS[name](saved), PAGE_WIDTH, break_on_hyphens=False)
         header, *rows = TABLES[name](saved)
     except NotSavedError as error:
         return f"*{error}*"

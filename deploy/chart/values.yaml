@@ -114,10 +114,10 @@ spegelGossip:
   # @default -- all registries
   mirroredRegistries: []
   # -- Regular expressions for images that the mirrors must not share. An expression may match any part of
-  # `registry/repository:tag`.
+  # `registry/repository:tag`. Match the repository, because a pull by digest has no tag.
   registryFilters: []
   # -- Rules for when the mirrors may resolve an image's name to a digest in place of the registry, as `REGEX=POLICY`.
-  # With the policy `fallback`, they do so only if the registry cannot, as in a registry outage
+  # With the policy `fallback`, they do so mainly in a registry outage, and for images imported on a node
   # (docs/tasks/policies.md).
   # @default -- `fallback` for every image
   resolvePolicies: []
@@ -125,8 +125,8 @@ spegelGossip:
   # the digest of a `nightly` tag for ten minutes without asking the registry (docs/tasks/policies.md#tag-policies).
   tagPolicies: []
   # -- Show the registry that nodes still pull an image, because some registries delete images that nobody downloads.
-  # When a node pulls an image whose manifests were last downloaded from the registry over 12 hours ago, it downloads
-  # them from the registry again.
+  # If no node has downloaded an image's manifests from the registry for 12 hours, the next node that needs them gets
+  # them from the registry instead of a peer.
   renewManifests: null
   # -- The registry to assume if a request names no registry, as with clients other than containerd.
   defaultRegistry: null
@@ -141,7 +141,7 @@ spegelGossip:
   # -- Add the mirror to containerd's hosts.toml files, and add it again if another program overwrites them. If you turn
   # this off in an upgrade, the mirror is removed from the files.
   containerdMirrorAdd: true
-  # -- Work around a bug in containerd 2.2 and later, which mistakes a `config_path` of two directories, `A:B`, for one
+  # -- Work around a bug in containerd 2.1 and later, which mistakes a `config_path` of two directories, `A:B`, for one
   # path and so bypasses the mirror. The mirror creates a symbolic link named `A:B` that points to `A`. For that, the
   # pod gets write access to the parent directory of `A` (docs/reference/hosts-toml.md).
   containerdConfigPathLink: false

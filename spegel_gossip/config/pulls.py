@@ -47,12 +47,13 @@ class PullSettings:
         ResolvePolicies.parse,
         "REGEX=POLICY",
         "Choose when the mirrors may resolve an image's name to a digest in place of the registry. REGEX may "
-        "match any part of `registry/repository` or of `registry/repository:tag`, and the first matching "
-        "rule applies. With the policy `fallback`, the mirrors resolve the name only if the registry cannot, "
-        "as in a registry outage. `login` is like `fallback`, but requires credentials that have pulled the "
-        "image before. With `registry`, only the registry resolves the name. With `cluster`, the mirrors "
-        "resolve it whenever a node holds the image. Under `fallback` and `cluster`, the mirrors do not "
-        "check credentials. See docs/tasks/policies.md.",
+        "match any part of `registry/repository` or of the full name, and the first matching rule applies. "
+        "With the policy `fallback`, the mirrors resolve a name in a registry outage, or if a public image "
+        "is rate-limited. They can also resolve a name that was imported or retagged on a node. `login` is "
+        "like `fallback`, but requires credentials that have pulled the image before. With `registry`, only "
+        "the registry resolves the name. With `cluster`, the mirrors resolve it whenever a node holds the "
+        "image. Under `fallback` and `cluster`, the mirrors do not check credentials. See "
+        "docs/tasks/policies.md.",
         default=ResolvePolicies(),
         is_many=True,
         default_text="every image uses the `fallback` policy",
@@ -74,9 +75,9 @@ class PullSettings:
     renew_manifests: bool = setting.switch(
         "renew-manifests",
         "Show the registry that nodes still pull an image, because some registries delete images that nobody "
-        "downloads. When a node pulls an image whose manifests were last downloaded from the registry over "
-        "12 hours ago, it downloads them from the registry again. The mirror skips these downloads for "
-        "Docker Hub, which counts them against its rate limit.",
+        "downloads. If no node has downloaded an image's manifests from the registry for 12 hours, the next "
+        "node that needs them gets them from the registry instead of a peer. The mirror skips this for "
+        "Docker Hub, which counts such downloads against its rate limit.",
         default=True,
         has_negative=True,
     )
@@ -112,7 +113,7 @@ class PullSettings:
     )
     hosts_link: bool = setting.switch(
         "hosts-link",
-        "Work around a bug in containerd 2.2 and later, which mistakes a `config_path` of two directories, "
+        "Work around a bug in containerd 2.1 and later, which mistakes a `config_path` of two directories, "
         "`A:B`, for one path and so bypasses the mirror. The mirror maintains a symbolic link named `A:B` "
         "that points to `A`. Applies only with `--write-hosts`. See docs/reference/hosts-toml.md.",
         has_negative=True,

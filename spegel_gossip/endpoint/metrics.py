@@ -71,8 +71,8 @@ PROBES = Counter(
 TEST_PULLS = Counter(
     "spegel_gossip_registry_test_pulls",
     "Test pulls that the mirror starts to check whether containerd can reach a registry. They request a "
-    "nonexistent image, so containerd always reports an error. Results include `answered` (the registry "
-    "responded) and `failed` (it did not).",
+    "nonexistent image, so containerd always reports an error. Results include `answered` (a normal "
+    "response, such as 404), `server_error` and `failed` (no response).",
     ["result"],
 )
 

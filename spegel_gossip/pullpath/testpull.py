@@ -8,6 +8,11 @@ that stores nothing either. That request is a `HEAD` if possible, because a `GET
 containerd normally tries every host and reports one error, so a cache's error could pass for the registry's.
 The pull's requests come to the mirror first, which therefore chooses their `Route`.
 
+A test pull's credentials should reach only the failed host. So if hosts.toml lists other hosts, the mirror
+makes containerd send a `GET` (`Route.ALONE`). Releases before 2.3 ignore the status of that `GET`, so they
+send a `HEAD`, which they may repeat at the other hosts. On those releases, the mirror abandons the test if a
+pod's secret could reach a host that lacks the capability `resolve`.
+
 Newer releases of containerd do not cancel a DNS lookup when its pull ends. A test pull can leave a lookup
 pending, whose timeout then fails a pod's pull. containerd 2.3 and 2.4 repeat the lookup only for the last
 host in hosts.toml, and kubespray and MicroK8s list another host after Docker Hub.
