@@ -97,8 +97,8 @@ discovery:
 # -- The Kubernetes cluster's DNS domain. With the default, each pod detects the actual domain from its resolv.conf.
 clusterDomain: cluster.local.
 
-# -- A mirror prefers peers in its own topology zone. This value makes all mirrors report the same zone, so leave it
-# unset if your nodes span several zones (docs/tasks/zones.md).
+# -- One topology zone for all mirrors. Leave it unset if your nodes span several zones, so that each mirror
+# can prefer the peers in its own zone (docs/tasks/zones.md).
 # @default -- the pod's label `topology.kubernetes.io/zone`
 zone: ""
 # -- Have each mirror read its zone from its Node's label `topology.kubernetes.io/zone` at startup. Use this before
@@ -114,19 +114,18 @@ spegelGossip:
   # @default -- all registries
   mirroredRegistries: []
   # -- Regular expressions for images that the mirrors must not share. An expression may match any part of
-  # `registry/repository:tag`. Match the repository, because a pull by digest has no tag.
+  # `registry/repository:tag`. Do not filter by tag, because a pull by digest has no tag.
   registryFilters: []
-  # -- Rules for when the mirrors may resolve an image's name to a digest in place of the registry, as `REGEX=POLICY`.
-  # With the policy `fallback`, they do so mainly in a registry outage, and for images imported on a node
+  # -- Rules, as `REGEX=POLICY`, that choose whether the registry or the mirrors resolve an image's name to a
+  # digest. With the policy `fallback`, the mirrors mainly resolve names during a registry outage
   # (docs/tasks/policies.md).
   # @default -- `fallback` for every image
   resolvePolicies: []
   # -- Exceptions to `resolvePolicies` for particular tags. For example, `:nightly$=fresh:10m` lets the mirrors reuse
   # the digest of a `nightly` tag for ten minutes without asking the registry (docs/tasks/policies.md#tag-policies).
   tagPolicies: []
-  # -- Show the registry that nodes still pull an image, because some registries delete images that nobody downloads.
-  # If no node has downloaded an image's manifests from the registry for 12 hours, the next node that needs them gets
-  # them from the registry instead of a peer.
+  # -- Some registries delete images that nobody downloads. To prevent that, a pull gets an image's manifests
+  # from the registry instead of a peer if no node has done so for 12 hours.
   renewManifests: null
   # -- The registry to assume if a request names no registry, as with clients other than containerd.
   defaultRegistry: null
@@ -166,9 +165,9 @@ spegelGossip:
   # `registry/repository`.
   # @default -- all images
   warmUpdatesMatches: []
-  # -- Images of which a recent version is kept warm, even on nodes that have never run them. Each entry is a regular
-  # expression for `registry/repository`. To select only some nodes, write the entry as `{pattern: REGEX, nodeSelector:
-  # {pool: gpu}}` (docs/tasks/warm-updates.md).
+  # -- Keep a recent version of these images warm, even on nodes that have never run them. Each entry is a
+  # regular expression for `registry/repository`. To select only some nodes, write the entry as
+  # `{pattern: REGEX, nodeSelector: {pool: gpu}}` (docs/tasks/warm-updates.md).
   warm: []
   # -- Maximum disk space per node for spare copies and warm images together.
   spareBudget: null

@@ -55,7 +55,7 @@ cleanup.add_command(cleanup_wait)
 @cleanup.command("content")
 @setting_options(*CONTAINERD_SETTINGS)
 def cleanup_content(**flags: object) -> None:
-    """Release the layers and images that the mirror has protected from containerd's garbage collection.
+    """Let containerd garbage-collect the layers and images that the mirror has protected.
 
     Stop the mirror first. Images that containerd pulled stay usable.
     """

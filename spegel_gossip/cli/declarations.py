@@ -57,7 +57,7 @@ def outage() -> None:
     metavar="DURATION",
     default="1h",
     show_default=True,
-    help="How long the nodes treat the registry as down. To change this time later, run the command again.",
+    help="How long the nodes treat the registry as down. To change the duration, run the command again.",
 )
 @admin_options
 def start(registry: str, duration: str, as_json: bool, socket: Path) -> None:

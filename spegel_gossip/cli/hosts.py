@@ -87,8 +87,8 @@ def write(lenient: bool, link: bool, **flags: object) -> None:
     "--marked-only",
     is_flag=True,
     envvar="SPEGEL_GOSSIP_HOSTS_MARKED_ONLY",
-    help="Keep this mirror in the files to which you added it by hand. Those files lack spegel-gossip's "
-    "marker comments.",
+    help="Edit only the files that spegel-gossip has marked with its comments. Skip those where you added "
+    "the mirror by hand.",
 )
 def remove(lenient: bool, marked_only: bool, **flags: object) -> None:
     """Remove this mirror from every hosts.toml, keeping all other content."""

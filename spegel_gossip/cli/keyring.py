@@ -59,7 +59,7 @@ def show(as_json: bool, socket: Path) -> None:
 @click.argument("file", type=click.File("rb"))
 @admin_options
 def add(file: BinaryIO, as_json: bool, socket: Path) -> None:
-    """Add the key in FILE to this node's mirror, which only decrypts with it until you run `keyring use`.
+    """Make the running mirror accept traffic that is encrypted with the key in FILE.
 
     Use `-` for standard input.
     """

@@ -46,7 +46,7 @@ class PullSettings:
         "resolve-policy",
         ResolvePolicies.parse,
         "REGEX=POLICY",
-        "Choose when the mirrors may resolve an image's name to a digest in place of the registry. REGEX may "
+        "Choose whether the registry or the mirrors resolve an image's name to a digest. REGEX may "
         "match any part of `registry/repository` or of the full name, and the first matching rule applies. "
         "With the policy `fallback`, the mirrors resolve a name in a registry outage, or if a public image "
         "is rate-limited. They can also resolve a name that was imported or retagged on a node. `login` is "
@@ -74,19 +74,18 @@ class PullSettings:
     )
     renew_manifests: bool = setting.switch(
         "renew-manifests",
-        "Show the registry that nodes still pull an image, because some registries delete images that nobody "
-        "downloads. If no node has downloaded an image's manifests from the registry for 12 hours, the next "
-        "node that needs them gets them from the registry instead of a peer. The mirror skips this for "
-        "Docker Hub, which counts such downloads against its rate limit.",
+        "Some registries delete images that nobody downloads. To prevent that, a pull gets an image's "
+        "manifests from the registry instead of a peer if no node has done so for 12 hours. The mirror "
+        "skips this for Docker Hub, which counts such downloads against its rate limit.",
         default=True,
         has_negative=True,
     )
     repository_scope: bool = setting.switch(
         "repository-scope",
-        "Do not share layers across repositories. The mirror serves containerd only the blobs and manifests "
-        "that it already knows to belong to the requested repository. The mirror learns this only from its "
-        "node's images and from tags that peers have already pulled. A pull by digest, or of a tag that is "
-        "new to the cluster, then downloads from the registry. See docs/reference/name-resolution.md.",
+        "Do not share layers across repositories. The mirror serves a blob or manifest only if it can tell "
+        "that the requested repository contains it. This greatly reduces sharing: if a node pulls by "
+        "digest, or pulls a tag that is new to the cluster, the image comes from the registry. See "
+        "docs/reference/name-resolution.md.",
     )
     hosts_dir: ConfigPath = setting.define(
         "hosts-dir",

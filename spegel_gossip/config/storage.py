@@ -116,11 +116,10 @@ class StorageSettings:
         "warm",
         values.parse_image_patterns,
         "REGEX",
-        "Keep matching images unpacked on this node. If the node has never pulled an image, the mirror "
-        "unpacks the newest version that a peer holds. If the node has pulled a version, the mirror unpacks "
-        "that version's updates. The regular expression may match any part of `registry/repository`. An "
-        "expression with a colon is also matched against `registry/repository:tag`. See "
-        "docs/tasks/warm-updates.md.",
+        "Keep matching images unpacked on this node. If the node has pulled a version of a matching image, "
+        "the mirror unpacks that version's updates. Otherwise, it unpacks the newest version that a peer "
+        "holds. The regular expression may match any part of `registry/repository`. An expression with a "
+        "colon is also matched against `registry/repository:tag`. See docs/tasks/warm-updates.md.",
         default=(),
         is_many=True,
     )

@@ -80,8 +80,8 @@ RECEIVED_BYTES = BYTES.labels("received", "peer")
 
 FETCHES = Counter(
     "spegel_gossip_lookup_fetches",
-    "Responses when this node asked a coordinator for a blob's source: `lease` (the registry), `read` (a "
-    "peer's complete copy), `attach` (a peer's unfinished download), `wait` or `silent` (no response).",
+    "Requests to a coordinator for a blob's source, by result: `wait`, `lease` (the registry), `read` (a "
+    "peer's complete copy), `attach` (a peer's unfinished download) or `silent` (no response).",
     ["verdict"],
 )
 
@@ -104,13 +104,13 @@ REQUESTS_WAITING = Gauge(
 
 PULL_TRANSITIONS = Counter(
     "spegel_gossip_transfer_pull_transitions",
-    "State changes of running pulls, by reason. For example, a pull changes state when its peers become too "
-    "slow, and again when it tries the registry.",
+    "Steps that pulls took in deciding whether to switch from peers to the registry. Reasons include "
+    "`stalled` (the peers stopped sending) and `trial_won` (the registry proved faster).",
     ["reason"],
 )
 
 YIELDS = Counter(
     "spegel_gossip_transfer_yields",
-    "Downloads that the mirror interrupted because containerd was at its limit of concurrent downloads. This "
-    "lets containerd start on another blob, which no peer has yet.",
+    "Times that the mirror postponed a download from peers, to free one of containerd's download slots for a "
+    "blob that must come from the registry.",
 )

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 DROPPED = Counter(
     "spegel_gossip_log_lines_dropped",
-    "Log lines that were lost because the reader of standard error was too slow or had gone.",
+    "Log lines lost because standard error was closed or was read too slowly.",
 )
 
 MAX_QUEUED_BYTES: Final = 1 << 20

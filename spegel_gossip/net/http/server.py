@@ -31,7 +31,7 @@ log = structlog.get_logger(__name__)
 
 SHED = Counter(
     "spegel_gossip_requests_shed",
-    "Requests from containerd or peers that the mirror dropped. Either it lacked a resource such as threads, "
+    "Dropped requests from containerd or peers. Either the mirror lacked a resource such as threads, "
     "or the requested URL had just caused an internal error.",
 )
 

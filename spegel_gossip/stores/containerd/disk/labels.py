@@ -31,7 +31,7 @@ from spegel_gossip.stores.containerd.store import ContainerdStore
 
 KEPT_BYTES = Gauge(
     "spegel_gossip_kept_layer_bytes",
-    "Size of the layers that the mirror protects from containerd's setting `discard_unpacked_layers`.",
+    "Size of the layers that the mirror keeps although containerd has `discard_unpacked_layers` on.",
 )
 
 KEEP_LABEL: Final = f"{GC_REFERENCE}spegel-gossip."
