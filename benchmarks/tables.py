@@ -94,7 +94,8 @@ def headline(saved: Results) -> Rows:
             *("rollouts", "slow-", "cold, "),
         ),
         (
-            "**A peer has the image.** Three nodes on 50 Mbit/s links pull it. The registry is slow.",
+            "**A peer has the image.** Three nodes pull the image over 50 Mbit/s links. The registry is "
+            "slow.",
             *("rollouts", "slow-", "held, "),
         ),
         (
@@ -107,8 +108,8 @@ def headline(saved: Results) -> Rows:
             *("far", "pulls_80-", "always, "),
         ),
         (
-            "**A fast registry.** Three nodes pull a new image of 160 MB, each at 1 Gbit/s. Unpacking on the "
-            "two shared cores takes most of the time.",
+            "**A fast registry.** Three nodes pull a new image of 160 MB over 1 Gbit/s links. Unpacking on "
+            "the two shared cores takes most of the time.",
             *("gigabit", "", "cold, "),
         ),
         (
@@ -120,7 +121,7 @@ def headline(saved: Results) -> Rows:
         yield title, *(cell(benchmark, part + one, prefix) for one in CONTESTANTS)
     yield (
         "**A second image** on those nodes. The slow node remembers that it was slow, and lets a faster node "
-        "download. The results for no mirror and Spegel repeat the row above.",
+        "download. The *no mirror* and *Spegel* results are copied from the row above.",
         cell("uneven", "small_image_first-no_mirror", ""),
         cell("uneven", "small_image_first-spegel", ""),
         cell("uneven", "small_image_first-ours", "next image, "),
@@ -493,11 +494,11 @@ def overhead(saved: Results) -> str:
         for one in ("ours", "spegel")
     )
     return (
-        f"Copying an image from a peer takes {min(ratios):.1f} to {max(ratios):.1f} times Spegel's CPU time, "
-        "depending on the links and on how many nodes read at once. "
+        f"To copy an image from a peer, the mirror uses {min(ratios):.1f} to {max(ratios):.1f} times as much "
+        "CPU time as Spegel. The ratio depends on the network, and on how many nodes pull at once. "
         f"For a new image, a mirror uses {new_image('ours')} CPU seconds per GB: least with the fast "
         f"registry, and most with the slow registry. Spegel uses only {new_image('spegel')} seconds per GB, "
-        "because containerd downloads a new image without Spegel. In a roll-out, a mirror's "
+        "because a new image goes straight from the registry to containerd. In a roll-out, a mirror's "
         f"resident memory peaks at {ours:.0f} MiB, and Spegel's at {spegel:.0f} MiB."
     )
 

@@ -3,15 +3,15 @@
 # defaults.
 
 image:
-  # -- The repository of the mirror's image. No image is published at the default yet, so you need your own build
-  # (docs/install/image.md).
+  # -- The repository of the mirror's image. The default repository has no image yet, so you must build your
+  # own (docs/install/image.md).
   repository: ghcr.io/spegel-gossip/spegel-gossip
   # -- The pull policy of the mirror's own image.
   pullPolicy: IfNotPresent
   # -- The image's tag.
   # @default -- the chart's appVersion
   tag: ""
-  # -- The image digest, as sha256:... It takes precedence over the tag.
+  # -- The image's digest, as `sha256:HEX`. The digest takes precedence over the tag.
   digest: ""
 # -- Secrets with which the kubelet pulls the mirror's own image.
 imagePullSecrets: []
@@ -79,7 +79,7 @@ cluster:
     # name no Secret, the chart generates a key and reuses it in upgrades. With Argo CD or `helm template`, you must
     # name a Secret.
     existingSecret: ""
-    # -- The entry of the Secret that holds the cluster key.
+    # -- The name of the cluster key's entry in the Secret's `data`.
     secretKey: key
   # -- Accept unauthenticated traffic between mirrors. Anyone who can reach `service.router.port` is trusted, even if
   # you also set a cluster key (docs/tasks/keys.md#migrating-from-plaintext).
@@ -91,8 +91,9 @@ discovery:
   kind: dns
   # -- Addresses of running mirrors, as HOST or HOST:PORT. A new mirror contacts them to find its peers.
   seeds: []
-  # -- IP addresses of long-lived nodes. The mirror on a new node contacts them to find its peers before cluster DNS
-  # works on that node. Outdated addresses are harmless. Requires `hostNetwork: true` and `cluster.plaintext: false`.
+  # -- IP addresses of long-lived nodes. Cluster DNS may not work yet on a new node, so that node's mirror
+  # also contacts these addresses to find its peers. Outdated addresses are harmless.
+  # Requires `hostNetwork: true` and `cluster.plaintext: false`.
   seedHints: []
 # -- The Kubernetes cluster's DNS domain. With the default, each pod detects the actual domain from its resolv.conf.
 clusterDomain: cluster.local.
@@ -101,8 +102,9 @@ clusterDomain: cluster.local.
 # can prefer the peers in its own zone (docs/tasks/zones.md).
 # @default -- the pod's label `topology.kubernetes.io/zone`
 zone: ""
-# -- Have each mirror read its zone from its Node's label `topology.kubernetes.io/zone` at startup. Use this before
-# Kubernetes 1.35, where pods do not inherit that label. Grants `get` on Nodes.
+# -- Have each mirror read its zone from its Node's label `topology.kubernetes.io/zone` at startup.
+# Use this if Kubernetes is older than 1.35, because pods inherit that label only in 1.35 and later.
+# Grants `get` on Nodes.
 zoneFromNode: false
 
 spegelGossip:
@@ -117,17 +119,19 @@ spegelGossip:
   # `registry/repository:tag`. Do not filter by tag, because a pull by digest has no tag.
   registryFilters: []
   # -- Rules, as `REGEX=POLICY`, that choose whether the registry or the mirrors resolve an image's name to a
-  # digest. With the policy `fallback`, the mirrors mainly resolve names during a registry outage
-  # (docs/tasks/policies.md).
+  # digest. With the policy `fallback`, the registry normally resolves names. The mirrors take over in a few
+  # cases, such as a registry outage (docs/tasks/policies.md).
   # @default -- `fallback` for every image
   resolvePolicies: []
   # -- Exceptions to `resolvePolicies` for particular tags. For example, `:nightly$=fresh:10m` lets the mirrors reuse
   # the digest of a `nightly` tag for ten minutes without asking the registry (docs/tasks/policies.md#tag-policies).
   tagPolicies: []
-  # -- Some registries delete images that nobody downloads. To prevent that, a pull gets an image's manifests
-  # from the registry instead of a peer if no node has done so for 12 hours.
+  # -- Some registries delete images that nobody downloads. This value shows the registry that an image is
+  # still in use. If no node has downloaded the image's manifests from the registry for 12 hours, the next
+  # pull downloads them from there instead of from a peer.
   renewManifests: null
-  # -- The registry to assume if a request names no registry, as with clients other than containerd.
+  # -- The registry to assume if a request names no registry. containerd always names the registry, so this
+  # value affects only other clients.
   defaultRegistry: null
   # -- The path of containerd's socket on the node.
   containerdSock: /run/containerd/containerd.sock
@@ -140,8 +144,9 @@ spegelGossip:
   # -- Add the mirror to containerd's hosts.toml files, and add it again if another program overwrites them. If you turn
   # this off in an upgrade, the mirror is removed from the files.
   containerdMirrorAdd: true
-  # -- Work around a bug in containerd 2.1 and later, which mistakes a `config_path` of two directories, `A:B`, for one
-  # path and so bypasses the mirror. The mirror creates a symbolic link named `A:B` that points to `A`. For that, the
+  # -- Work around a bug in containerd 2.1 and later. If `config_path` lists two directories as `A:B`, those
+  # versions read the list as one path, find no hosts.toml there, and bypass the mirror.
+  # The mirror creates a symbolic link named `A:B` that points to `A`. For that, the
   # pod gets write access to the parent directory of `A` (docs/reference/hosts-toml.md).
   containerdConfigPathLink: false
   # -- Keep the layers that containerd would discard after unpacking, so that peers can fetch them.
@@ -149,8 +154,8 @@ spegelGossip:
   # -- Maximum disk space per node for the layers that `keepLayers` keeps, such as 50GiB.
   # @default -- limited only by `minFreeSpace`
   keepLayersBudget: null
-  # -- Minimum free disk space, such as 20% or 10GiB. To maintain it, the mirror deletes spare copies, warm images and
-  # the layers that `keepLayers` keeps.
+  # -- Minimum free disk space, such as 20% or 10GiB. If less space is free, the mirror deletes spare copies,
+  # warm images and the layers that `keepLayers` keeps.
   minFreeSpace: null
   # -- Keep every image on at least this many nodes, by storing spare copies (docs/tasks/spares.md).
   minCopies: null
@@ -195,7 +200,8 @@ startupTaint:
   # -- The longest time that a new Node keeps the taint. If the Node's own mirror never starts, a pod on another node
   # removes the taint.
   timeoutSeconds: 120
-  # -- Keep the taint until the images that spegelGossip.warm selects are unpacked, or until timeoutSeconds have passed.
+  # -- Keep the taint until the mirror has unpacked the images selected by `spegelGossip.warm`.
+  # `startupTaint.timeoutSeconds` still limits the wait.
   waitForWarm: false
   # -- Requests and limits of the container that removes the taint.
   resources:
@@ -218,8 +224,8 @@ cleanup:
   # -- How long the uninstall waits for all nodes to be cleaned. Afterwards, an Event lists the nodes that were down or
   # did not finish their cleanup.
   timeoutSeconds: 120
-  # -- The nodes to clean. Virtual nodes are skipped. So are nodes on which you installed spegel-gossip as a systemd
-  # service instead of a pod (docs/install/systemd.md).
+  # -- The nodes to clean. The cleanup skips virtual nodes, and nodes where you installed the mirror as a
+  # systemd service (docs/install/systemd.md).
   # @default -- all Linux nodes
   nodeSelector: {}
   # -- Let the cleanup run while the mirror's DaemonSet still exists. You need this only to clean a single node without
@@ -252,8 +258,8 @@ priorityClassName: system-node-critical
 # -- Create a ResourceQuota for the priority class. GKE admits system-critical pods only in namespaces with such a quota.
 # @default -- on if the API server's version indicates GKE
 priorityClassQuota: null
-# -- The nodes that run the mirror. To try the mirror on a few nodes first, add a label that only they have. EKS Fargate
-# and virtual-kubelet nodes are always excluded.
+# -- The nodes that run the mirror. To try the mirror on a few nodes first, label those nodes and add the
+# label to this selector. EKS Fargate and virtual-kubelet nodes are always excluded.
 nodeSelector:
   kubernetes.io/os: linux
 # -- The taints that the mirror's pods tolerate.
@@ -266,7 +272,8 @@ tolerations:
     operator: Exists
 # -- Affinity rules for the mirror's pods.
 affinity: {}
-# -- Labels for every object and pod. The selector labels app.kubernetes.io/name and instance cannot be overridden.
+# -- Labels for every object and pod. You cannot override the selector labels `app.kubernetes.io/name` and
+# `app.kubernetes.io/instance`.
 commonLabels: {}
 # -- Annotations for the DaemonSet.
 daemonsetAnnotations: {}
@@ -309,8 +316,8 @@ networkPolicy:
   # -- The clients that may scrape metrics, in the format of a NetworkPolicy's `from`.
   metricsFrom: []
   # -- Egress rules that let the mirror reach your registries, their token services or your proxy. Allow every registry,
-  # because the mirror can mistake a blocked registry for one that is down. By default, it then serves that registry's
-  # images without checking pull secrets.
+  # because the mirror can mistake a blocked registry for one that is down. By default, the mirror then serves
+  # that registry's images without checking pull secrets.
   # @default -- all outbound TCP
   registryEgress: []
   cilium:
@@ -326,7 +333,8 @@ serviceMonitor:
   enabled: false
   # -- How often Prometheus scrapes each mirror.
   interval: 60s
-  # -- The timeout of a scrape. It is capped at the interval, because Prometheus refuses a longer timeout.
+  # -- The timeout of a scrape. The chart caps this value at `serviceMonitor.interval`, because Prometheus
+  # refuses a longer timeout.
   # @default -- `30s`
   scrapeTimeout: ""
   # -- Labels by which your Prometheus selects the ServiceMonitor.

@@ -55,7 +55,7 @@ cleanup.add_command(cleanup_wait)
 @cleanup.command("content")
 @setting_options(*CONTAINERD_SETTINGS)
 def cleanup_content(**flags: object) -> None:
-    """Let containerd garbage-collect the layers and images that the mirror has protected.
+    """Let containerd garbage-collect the extra layers and images that the mirror keeps on this node.
 
     Stop the mirror first. Images that containerd pulled stay usable.
     """

@@ -43,7 +43,7 @@ from spegel_gossip.config import STARTUP_TAINT_TIMEOUT
     help="With --daemonset, remove the taint from Nodes that are older than this.",
 )
 def cleanup_taint(taint: str, name: str, namespace: str, daemonset: str | None, timeout: float) -> None:
-    """Watch all Nodes, and remove the startup taint from any that still has it after a timeout.
+    """Watch for Nodes that still have the startup taint after a timeout, and remove the taint.
 
     The startup taint keeps pods off a new Node until its mirror is ready. With the chart value
     startupTaint.addToNewNodes, an admission policy adds the taint, and a Deployment runs this command.

@@ -61,7 +61,7 @@ def outage() -> None:
 )
 @admin_options
 def start(registry: str, duration: str, as_json: bool, socket: Path) -> None:
-    """Make every mirror treat a registry as down, and serve its images without contacting it first.
+    """Declare a registry down, so that every mirror serves images without first contacting that registry.
 
     With PATH, the outage covers only that repository and those beneath it.
     """

@@ -42,15 +42,15 @@ def hosts() -> None:
 @click.option(
     "--lenient",
     is_flag=True,
-    help="For start-up scripts: exit with 0 even if writing fails. Also skip a registry's directory if it is "
-    "under a minute old and empty, because another script may be about to write a hosts.toml there.",
+    help="For start-up scripts: exit with 0 even if writing fails. Also skip any empty `certs.d/REGISTRY` "
+    "directory that is under a minute old, because another script may be about to write a hosts.toml there.",
 )
 @click.option(
     "--link",
     is_flag=True,
     envvar="SPEGEL_GOSSIP_HOSTS_LINK",
-    help="Work around a bug in containerd 2.2 and later, which mistakes its default `config_path`, a list of "
-    "two directories, for one path. The flag creates a symlink named "
+    help="Work around a bug in containerd 2.2 and later. The default `config_path` lists two directories, "
+    "but containerd reads the list as one path. The flag creates a symlink named "
     "`/etc/containerd/certs.d:/etc/docker/certs.d` that points to the first directory.",
 )
 def write(lenient: bool, link: bool, **flags: object) -> None:

@@ -86,7 +86,7 @@ def key_argument(text: str) -> str:
 @click.command("status")
 @admin_options
 def status(as_json: bool, socket: Path) -> None:
-    """Show this node's state and problems; the exit code is 1 while it is not ready."""
+    """Show this node's state and problems, and exit with code 1 if the mirror is not ready."""
     response: StatusShape = admin_get(socket, "/status")
     if as_json:
         print_json(response)
@@ -188,11 +188,11 @@ def _member_note(member: MemberShape, alive: Mapping[str, str], *, local_health:
     "--key",
     "key",
     metavar="DIGEST|IMAGE",
-    help="Show which nodes keep track of where this digest or image is stored. The two flags are aliases.",
+    help="Show the nodes that track where the given blob or image is stored. The two flags are aliases.",
 )
 @admin_options
 def ring(key: str | None, as_json: bool, socket: Path) -> None:
-    """Show the hash ring, which decides which nodes keep track of where each image and layer is stored.
+    """Show the hash ring, which assigns nodes to track where each image and layer is stored.
 
     The ring owners of a digest or tag track which nodes hold the content. They need not hold the content
     themselves.
@@ -223,7 +223,7 @@ def ring(key: str | None, as_json: bool, socket: Path) -> None:
 @click.argument("key", metavar="IMAGE|DIGEST")
 @admin_options
 def holders(key: str, as_json: bool, socket: Path) -> None:
-    """List the nodes that hold an image or a digest."""
+    """List the nodes that hold IMAGE, or the content that DIGEST identifies."""
     response: HoldersShape = admin_get(socket, "/holders", {"key": key_argument(key)})
     if image_size := _image_size(response, socket):
         response["image_size"] = image_size
@@ -336,10 +336,10 @@ def _lease_totals(response: LeasesShape) -> dict[str, str]:
 @click.argument("tag", metavar="TAG")
 @admin_options
 def purge(tag: str, as_json: bool, socket: Path) -> None:
-    """Forget the digest of TAG (a name such as `nginx:1.27`) on all nodes, so pulls ask the registry.
+    """Make all mirrors forget which image TAG (a name such as `nginx:1.27`) points to.
 
-    Unreachable nodes receive the purge if they return within 24 hours. Images are not deleted, and are still
-    served by digest.
+    The next pull of TAG asks the registry. Unreachable nodes receive the purge if they return within 24
+    hours. Images are not deleted, and are still served by digest.
     """
     response: PurgeShape = admin_post(socket, "/purge", {"tag": key_argument(tag)})
     if as_json:

@@ -74,7 +74,7 @@ COMMANDS: Final = {
     ),
     "ring": ListedCommand(
         "inspect",
-        "Show the hash ring, which decides which nodes keep track of where each image and layer is stored.",
+        "Show the hash ring, which assigns nodes to track where each image and layer is stored.",
         "ring",
         "ring --digest nginx:1.27",
     ),

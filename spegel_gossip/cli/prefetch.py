@@ -55,8 +55,8 @@ _CREDENTIALS = (
     "--auth-file",
     metavar="FILE",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="Pull on this node with the credentials in this Docker config.json. The other nodes then copy the "
-    "image from the cluster.",
+    help="Pull the image onto this node first, using the credentials in FILE (a Docker config.json). The "
+    "other nodes then copy the image from the cluster.",
 )
 @click.option(
     "--force", is_flag=True, help="Skip the check that each node has enough free disk space for the image."

@@ -60,7 +60,8 @@ _OPTIONS = (
         "--auth-file",
         metavar="FILE",
         type=click.Path(path_type=Path),
-        help="Read registry credentials from this config.json instead of Docker's and Podman's files.",
+        help="Read registry credentials from FILE (a Docker config.json). Ignore those saved by "
+        "`docker login` and `podman login`.",
     ),
     click.option("--quiet", "-q", is_flag=True, help="Print only the image name and digest."),
     click.option("--json", "as_json", is_flag=True, help="Print the result as JSON."),
@@ -221,8 +222,8 @@ def pull(ref: str, layout: Path, **flags: Any) -> None:  # noqa: ANN401 - click'
 @click.option(
     "--image",
     metavar="NAME|DIGEST",
-    help="Which image in the layout to push. Required if the layout holds several images and none has the "
-    "name that you push to.",
+    help="Which image in the layout to push. Required if the layout holds several images, unless one of "
+    "them is already named IMAGE.",
 )
 @click.option(
     "--platform", metavar="OS/ARCH[/VARIANT]", help="Push only this platform of a multi-platform image."

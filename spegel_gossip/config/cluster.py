@@ -55,8 +55,8 @@ class ClusterSettings:
         "host-address",
         values.parse_host_address,
         "IP",
-        "The node's IP address, for a mirror that runs in the pod network. The mirror uses it to accept "
-        "containerd's pulls and refuse pulls from other pods. The chart sets this.",
+        "The node's IP address, for a mirror that runs in the pod network. The mirror uses this address to "
+        "accept containerd's pulls and refuse pulls from other pods. The chart sets this.",
         default=None,
     )
     registry_clients: tuple[ipaddress.IPv4Network | ipaddress.IPv6Network, ...] = setting.define(
@@ -114,9 +114,9 @@ class ClusterSettings:
         "cluster-key-file",
         values.parse_path,
         "FILE",
-        "File with the keys with which the mirrors authenticate each other, one per line. Create a key with "
-        "`spegel-gossip keyring new`. The mirror sends with the first key, and accepts messages that use any "
-        "of the keys.",
+        "A file with one key per line. The mirrors use these keys to authenticate each other. Create a key "
+        "with `spegel-gossip keyring new`. The mirror uses the first key for outgoing messages, and accepts "
+        "messages that use any of the keys.",
         default=None,
         default_text="not set; required unless `--plaintext` is set",
     )
@@ -140,8 +140,8 @@ class ClusterSettings:
         "seed-hint",
         values.each(values.parse_seed_hint),
         "IP",
-        "Like `--seed`, but for the IP address of a node that may no longer exist. The mirror tries the "
-        "address while it has no peers, and reports no problem if nothing responds.",
+        "Like `--seed`, but for the IP address of a node that may no longer exist. While the mirror has no "
+        "peers, it tries this address, and reports no problem if nothing responds.",
         default=(),
         is_many=True,
         default_text="no hints",
@@ -150,8 +150,8 @@ class ClusterSettings:
         "seed-dns",
         values.parse_seed_dns,
         "NAME",
-        "A DNS name that resolves to existing nodes, used to join the cluster. To use SRV records, give "
-        "their full name, such as `_peers._udp.example.com`.",
+        "A DNS name that resolves to existing nodes. The mirror joins the cluster through those nodes. To "
+        "use SRV records, give their full name, such as `_peers._udp.example.com`.",
         default=None,
     )
     discovery: Discovery | None = setting.define(
@@ -169,8 +169,8 @@ class ClusterSettings:
         "kubernetes-service",
         values.parse_kubernetes_service,
         "[NAMESPACE/]NAME",
-        "The Kubernetes Service that selects the mirror's pods, used to join the cluster. The Service's "
-        "EndpointSlices are read from the API server with the pod's ServiceAccount.",
+        "The Kubernetes Service that selects the mirror's pods. A new mirror joins the cluster through those "
+        "pods. The Service's EndpointSlices are read from the API server with the pod's ServiceAccount.",
         default=None,
     )
     zone: str = setting.define(
@@ -198,7 +198,8 @@ class ClusterSettings:
         "startup-taint-timeout",
         values.parse_interval,
         "DURATION",
-        "How long after its creation a Kubernetes node may have the startup taint.",
+        "If a Kubernetes node still has the startup taint this long after the node was created, a mirror "
+        "removes the taint.",
         default=STARTUP_TAINT_TIMEOUT,
         default_text=f"`{STARTUP_TAINT_TIMEOUT:g}s`",
     )

@@ -46,14 +46,14 @@ class PullSettings:
         "resolve-policy",
         ResolvePolicies.parse,
         "REGEX=POLICY",
-        "Choose whether the registry or the mirrors resolve an image's name to a digest. REGEX may "
-        "match any part of `registry/repository` or of the full name, and the first matching rule applies. "
-        "With the policy `fallback`, the mirrors resolve a name in a registry outage, or if a public image "
-        "is rate-limited. They can also resolve a name that was imported or retagged on a node. `login` is "
-        "like `fallback`, but requires credentials that have pulled the image before. With `registry`, only "
-        "the registry resolves the name. With `cluster`, the mirrors resolve it whenever a node holds the "
-        "image. Under `fallback` and `cluster`, the mirrors do not check credentials. See "
-        "docs/tasks/policies.md.",
+        "Choose whether the registry or the mirrors resolve an image's name to a digest. REGEX may match any "
+        "part of `registry/repository` or of the full name, and the first matching rule applies. With the "
+        "policy `fallback`, the mirrors resolve a name in a registry outage, or if a public image is "
+        "rate-limited. They can also resolve a name that was imported or retagged on a node. `login` is like "
+        "`fallback`, but the pod needs credentials that the registry has accepted for that image before. "
+        "With `registry`, only the registry resolves the name. With `cluster`, the mirrors resolve it "
+        "whenever a node holds the image. Under `fallback` and `cluster`, the mirrors do not check "
+        "credentials. See docs/tasks/policies.md.",
         default=ResolvePolicies(),
         is_many=True,
         default_text="every image uses the `fallback` policy",
@@ -74,16 +74,17 @@ class PullSettings:
     )
     renew_manifests: bool = setting.switch(
         "renew-manifests",
-        "Some registries delete images that nobody downloads. To prevent that, a pull gets an image's "
-        "manifests from the registry instead of a peer if no node has done so for 12 hours. The mirror "
-        "skips this for Docker Hub, which counts such downloads against its rate limit.",
+        "Some registries delete images that nobody downloads. So if no node has downloaded an image's "
+        "manifests from the registry for 12 hours, the next pull gets them from the registry instead of a "
+        "peer. This setting does not apply to Docker Hub, which counts such downloads against its rate "
+        "limit.",
         default=True,
         has_negative=True,
     )
     repository_scope: bool = setting.switch(
         "repository-scope",
-        "Do not share layers across repositories. The mirror serves a blob or manifest only if it can tell "
-        "that the requested repository contains it. This greatly reduces sharing: if a node pulls by "
+        "Do not share layers across repositories. The mirror serves only blobs and manifests that are "
+        "known to be in the requested repository. This greatly reduces sharing: if a node pulls by "
         "digest, or pulls a tag that is new to the cluster, the image comes from the registry. See "
         "docs/reference/name-resolution.md.",
     )
@@ -99,8 +100,8 @@ class PullSettings:
         "mirror-address",
         values.parse_listen_address,
         "ADDRESS:PORT",
-        "The mirror's address in `hosts.toml`. Set this if containerd cannot connect to "
-        "`--registry-listen` directly, for example behind a `hostPort`.",
+        "The mirror's address in `hosts.toml`. Set this if containerd cannot connect directly to the "
+        "address in `--registry-listen`, for example if the mirror is behind a `hostPort`.",
         default=None,
         default_text="the address of `--registry-listen`",
     )
@@ -112,9 +113,10 @@ class PullSettings:
     )
     hosts_link: bool = setting.switch(
         "hosts-link",
-        "Work around a bug in containerd 2.1 and later, which mistakes a `config_path` of two directories, "
-        "`A:B`, for one path and so bypasses the mirror. The mirror maintains a symbolic link named `A:B` "
-        "that points to `A`. Applies only with `--write-hosts`. See docs/reference/hosts-toml.md.",
+        "Work around a bug in containerd 2.1 and later. If `config_path` lists two directories, `A:B`, "
+        "containerd reads the list as one path, finds no `hosts.toml` files, and bypasses the mirror. With "
+        "this flag, the mirror maintains a symbolic link named `A:B` that points to `A`. Applies only with "
+        "`--write-hosts`. See docs/reference/hosts-toml.md.",
         has_negative=True,
     )
     remove_hosts_on_exit: bool = setting.switch(

@@ -56,8 +56,8 @@ class StorageSettings:
     )
     keep_layers: bool = setting.switch(
         "keep-layers",
-        "Keep the layers of pulled images for other nodes, even if containerd is set to discard them after "
-        "unpacking.",
+        "Keep the layers of pulled images, even if containerd is set to discard layers after unpacking. "
+        "Other nodes can then download those layers.",
         default=True,
         has_negative=True,
     )
@@ -73,9 +73,9 @@ class StorageSettings:
         "min-free-space",
         values.parse_free_space,
         "PERCENT|SIZE",
-        "Minimum free space on containerd's disks. To maintain it, the mirror deletes spare copies, warm "
-        "images and the layers that `--keep-layers` keeps. If you give a percentage, it is also the minimum "
-        "share of free inodes. See docs/tasks/disk-space.md.",
+        "Minimum free space on containerd's disks. To keep this much space free, the mirror deletes spare "
+        "copies, warm images and the layers that `--keep-layers` keeps. If you give a percentage, it is also "
+        "the minimum share of free inodes. See docs/tasks/disk-space.md.",
         default=FreeSpaceFloor(percent=DEFAULT_FLOOR_PERCENT, is_soft=True),
     )
     min_copies: int = setting.define(
@@ -117,9 +117,10 @@ class StorageSettings:
         values.parse_image_patterns,
         "REGEX",
         "Keep matching images unpacked on this node. If the node has pulled a version of a matching image, "
-        "the mirror unpacks that version's updates. Otherwise, it unpacks the newest version that a peer "
-        "holds. The regular expression may match any part of `registry/repository`. An expression with a "
-        "colon is also matched against `registry/repository:tag`. See docs/tasks/warm-updates.md.",
+        "the mirror unpacks updates of that image, as with `--warm-updates`. Otherwise, the mirror unpacks "
+        "the newest version that a peer holds. The regular expression may match any part of "
+        "`registry/repository`. An expression with a colon is also matched against "
+        "`registry/repository:tag`. See docs/tasks/warm-updates.md.",
         default=(),
         is_many=True,
     )

@@ -30,7 +30,7 @@ class TransferSettings:
     bypass_slow_peers: bool = setting.switch(
         "bypass-slow-peers",
         "Switch a pull from peers to the registry when the peers are too slow. Turning this off saves "
-        "traffic on a metered link, but a slow peer can then delay a pull without limit.",
+        "registry traffic, but a slow peer can then delay a pull indefinitely.",
         default=True,
         has_negative=True,
     )
@@ -72,7 +72,7 @@ class TransferSettings:
         values.parse_path,
         "FILE",
         "This node's PEM certificate, for TLS between nodes. Requires `--peer-tls-key` and "
-        "`--peer-tls-ca`, and TLS on all other nodes. The files are reloaded when they change.",
+        "`--peer-tls-ca`. All other nodes must use TLS too. The files are reloaded when they change.",
         default=None,
         default_text="TLS is off, so requests are signed but blobs are not encrypted",
     )

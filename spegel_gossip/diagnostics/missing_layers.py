@@ -24,8 +24,8 @@ from spegel_gossip.util.findings import RECHECK_TIMEOUT, Check, Finding, format_
 
 LOST_IMAGES = Gauge(
     "spegel_gossip_used_images_without_layers",
-    "Images in use on this node that peers cannot pull in full, because no node has kept the compressed form "
-    "of one of their layers. Images from before the mirror was installed are not counted.",
+    "Images in use on this node that peers cannot pull in full. Each such image has a layer that no node "
+    "has kept in compressed form. Images from before the mirror was installed are not counted.",
 )
 
 CHECK_INTERVAL: Final = 600.0

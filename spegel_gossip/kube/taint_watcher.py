@@ -68,8 +68,8 @@ FAILURES_BEFORE_WARNING: Final = 2
 
 STRANDED = Gauge(
     "spegel_gossip_startup_taint_stuck",
-    "1 for each Node from which the mirror repeatedly fails to remove the startup taint, which keeps pods "
-    "off new Nodes.",
+    "1 for each Node from which the mirror repeatedly fails to remove the startup taint. That taint keeps "
+    "pods off a new Node until the Node's mirror is ready.",
     ["tainted_node"],
 )
 

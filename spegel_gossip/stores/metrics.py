@@ -18,7 +18,7 @@ IMAGES_SKIPPED = Counter(
 )
 BLOBS_VANISHED = Counter(
     "spegel_gossip_store_blobs_vanished_total",
-    "Blobs listed by the store whose file was missing or had the wrong size.",
+    "Times that the content store listed a blob, but the blob's file was missing or had the wrong size.",
 )
 INOTIFY_OVERFLOWS = Counter(
     "spegel_gossip_store_inotify_overflows_total",
@@ -40,7 +40,8 @@ RECONCILE_SECONDS = Histogram(
 )
 RECONCILE_CORRECTIONS = Counter(
     "spegel_gossip_containerd_reconcile_corrections_total",
-    "Added or removed blobs that the mirror noticed only during a full resynchronisation with containerd.",
+    "Blob additions and removals that the mirror noticed only during a full resynchronisation with "
+    "containerd.",
 )
 WRONG_BLOBS = Counter(
     "spegel_gossip_containerd_wrong_blobs_total",

@@ -72,8 +72,8 @@ HELD = Gauge(
 
 BANS = Counter(
     "spegel_gossip_transfer_bans",
-    "Times that a peer sent all or part of a blob that proved corrupt. A peer that sent all of it is banned "
-    "as that blob's source for 10 minutes.",
+    "Times that a peer sent all or part of a blob that proved corrupt. If one peer sent the whole blob, "
+    "this node does not download the blob from that peer for 10 minutes.",
 )
 
 RECEIVED_BYTES = BYTES.labels("received", "peer")
@@ -104,7 +104,7 @@ REQUESTS_WAITING = Gauge(
 
 PULL_TRANSITIONS = Counter(
     "spegel_gossip_transfer_pull_transitions",
-    "Steps that pulls took in deciding whether to switch from peers to the registry. Reasons include "
+    "Decisions by the mirror on whether a pull should use peers or the registry. Reasons include "
     "`stalled` (the peers stopped sending) and `trial_won` (the registry proved faster).",
     ["reason"],
 )

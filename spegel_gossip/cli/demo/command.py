@@ -42,7 +42,7 @@ from spegel_gossip.cli.output import print_line
     help="Save the demo's terminal display as an SVG, at the moment with the most transfers.",
 )
 def demo(nodes: int, size: int, seed: int, keep: bool, picture: Path | None) -> None:
-    """Run a registry and a small cluster on this machine, and test pulls, a node crash and an outage.
+    """Run a registry and a small cluster on this machine to demonstrate pulls, a node crash and an outage.
 
     It needs no root, containerd or network. Everything runs on loopback addresses in a temporary directory,
     which is removed at the end. The exit code is 0 if every check passes.

@@ -63,8 +63,8 @@ PULL_BYTES = Counter(
 TIME_RATIO = Gauge(
     "spegel_gossip_peer_pull_time_ratio",
     "Duration of the cluster's pulls from peers in the last 6 hours, divided by the duration of pulls of the "
-    "same images from the registry. Below 1, peers are faster. Only the node whose name sorts first exports "
-    "it.",
+    "same images from the registry. Below 1, peers are faster. Only one node exports this metric: the "
+    "first in order of name.",
     ["size"],
 )
 

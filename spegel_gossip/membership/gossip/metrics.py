@@ -30,7 +30,7 @@ _COUNTER_HELP = {
     "probes_failed": "Probes that got no response, which made this node suspect the target of failure.",
     "indirect_probes": "Requests sent to other members to ping an unresponsive target.",
     "relayed_pings": "Pings sent on behalf of other members.",
-    "relays_refused": "Requests from peers to ping a member, dropped because too many were in progress.",
+    "relays_refused": "Times that this node refused to relay a ping, because too many pings were pending.",
     "missed_nacks": "Times that a member did not reply when asked to ping an unresponsive target.",
     "tcp_pings": "Pings sent over TCP after a UDP ping timed out.",
     "tcp_pings_answered": "Pings over TCP that got a response.",

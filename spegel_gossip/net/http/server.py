@@ -31,8 +31,9 @@ log = structlog.get_logger(__name__)
 
 SHED = Counter(
     "spegel_gossip_requests_shed",
-    "Dropped requests from containerd or peers. Either the mirror lacked a resource such as threads, "
-    "or the requested URL had just caused an internal error.",
+    "Requests from containerd or peers that the mirror dropped. The mirror drops requests when it runs out "
+    "of a resource such as threads. If an internal error interrupts a response, the mirror also drops "
+    "requests for that URL for 30 seconds.",
 )
 
 ACCEPT_BACKOFF: Final = 0.2

@@ -12,7 +12,7 @@ from spegel_gossip.util.wakeups import next_beat
 
 LOOP_LAG_SECONDS = Histogram(
     "spegel_gossip_loop_lateness_seconds",
-    "Event loop lag: how late a sleeping task woke up. It adds to the latency of every request.",
+    "Event loop lag: how late a sleeping task woke up. This lag adds to the latency of every request.",
     buckets=(0.001, 0.002, 0.004, 0.008, 0.015, 0.03, 0.05, 0.1, 0.25, 0.5, 1, 2.5),
 )
 

@@ -40,7 +40,8 @@ RING_CHANGES = Counter(
 )
 RESYNCS = Counter(
     "spegel_gossip_directory_resyncs",
-    "Times this node asked a peer to resend its directory records after a checksum mismatch.",
+    "Times that this node asked a peer to resend directory records, because a checksum showed that the "
+    "two nodes' copies differed.",
 )
 MOVED = Counter(
     "spegel_gossip_directory_records_moved",
