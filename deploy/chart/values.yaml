@@ -144,10 +144,9 @@ spegelGossip:
   # -- Add the mirror to containerd's hosts.toml files, and add it again if another program overwrites them. If you turn
   # this off in an upgrade, the mirror is removed from the files.
   containerdMirrorAdd: true
-  # -- Work around a bug in containerd 2.1 and later. If `config_path` lists two directories as `A:B`, those
-  # versions read the list as one path, find no hosts.toml there, and bypass the mirror.
-  # The mirror creates a symbolic link named `A:B` that points to `A`. For that, the
-  # pod gets write access to the parent directory of `A` (docs/reference/hosts-toml.md).
+  # -- Create a symbolic link that lets containerd 2.1 and later find the hosts.toml files when `config_path` lists two
+  # directories. The pod then gets write access to the first directory's parent, such as /etc/containerd
+  # (docs/reference/hosts-toml.md).
   containerdConfigPathLink: false
   # -- Keep the layers that containerd would discard after unpacking, so that peers can fetch them.
   keepLayers: null

@@ -50,7 +50,7 @@ CHART_COMMANDS = {"cleanup node", "cleanup taint", "cleanup wait", "untaint"}
 """Only the chart's pods run these commands, so the manual leaves their flags to `--help`."""
 
 PROTOCOL_METRICS = (f"{METRIC_PREFIX}swim_", f"{METRIC_PREFIX}wire_")
-"""The prefixes of the metrics that have a table of their own, because operators rarely need them."""
+"""The prefixes of the metrics that the manual lists only by name, because operators rarely need them."""
 
 DOCUMENTS = {
     "Findings": "`doctor`",
@@ -164,24 +164,24 @@ def all_metrics() -> Iterator[tuple[str, str, Sequence[str], str]]:
             yield one._name, one._type, one._labelnames, one._documentation
 
 
-def metrics() -> str:
-    return metric_table(one for one in all_metrics() if not one[0].startswith(PROTOCOL_METRICS))
-
-
-def protocol_metrics() -> str:
-    return metric_table(one for one in all_metrics() if one[0].startswith(PROTOCOL_METRICS))
-
-
-def metric_table(listed: Iterable[tuple[str, str, Sequence[str], str]]) -> str:
-    rows = []
-    for name, kind, labels, text in sorted(listed):
+def metric_rows(*, of_protocols: bool) -> Iterator[tuple[str, str, str]]:
+    for name, kind, labels, text in sorted(all_metrics()):
+        if name.startswith(PROTOCOL_METRICS) != of_protocols:
+            continue
         shown = name.removeprefix(METRIC_PREFIX)
         if kind == "counter":
             shown += "_total"
         if labels:
             shown += f"{{{','.join(labels)}}}"
-        rows.append((f"`{shown}`", kind, text))
-    return table(("metric", "type", "meaning"), rows)
+        yield f"`{shown}`", kind, text
+
+
+def metrics() -> str:
+    return table(("metric", "type", "meaning"), metric_rows(of_protocols=False))
+
+
+def protocol_metrics() -> str:
+    return "\n".join(f"- {name}" for name, _, _ in metric_rows(of_protocols=True))
 
 
 def shapes_in(annotation: object) -> list[type]:

@@ -113,10 +113,9 @@ class PullSettings:
     )
     hosts_link: bool = setting.switch(
         "hosts-link",
-        "Work around a bug in containerd 2.1 and later. If `config_path` lists two directories, `A:B`, "
-        "containerd reads the list as one path, finds no `hosts.toml` files, and bypasses the mirror. With "
-        "this flag, the mirror maintains a symbolic link named `A:B` that points to `A`. Applies only with "
-        "`--write-hosts`. See docs/reference/hosts-toml.md.",
+        "Maintain a symbolic link that lets containerd 2.1 and later find the `hosts.toml` files when "
+        "`config_path` lists two directories. Applies only with `--write-hosts`. See "
+        "docs/reference/hosts-toml.md.",
         has_negative=True,
     )
     remove_hosts_on_exit: bool = setting.switch(

@@ -56,8 +56,8 @@ PULL_SECONDS = Histogram(
 )
 PULL_BYTES = Counter(
     "spegel_gossip_pull_bytes",
-    "Bytes downloaded by the pulls in spegel_gossip_pull_duration_seconds. Divide by that histogram's sum "
-    "to get the download rate.",
+    "Bytes downloaded by the pulls that the histogram `pull_duration_seconds` measures. Divide by that "
+    "histogram's sum to get the download rate.",
     ["source", "size"],
 )
 TIME_RATIO = Gauge(
