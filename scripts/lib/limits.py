@@ -9,28 +9,17 @@ A row has a subject, a package or module, a constant in it, and what happens at 
 
 ROWS = [
     ("known nodes, including those that left the cluster", "swim", "max_members", "The mirror forgets the node that left longest ago."),
-    ("image names in containerd", "stores.containerd", "MAX_IMAGES", "Further images are not shared, "
-     "and the log says so. An image that the kubelet pulls has three names (tag, digest and image ID), "
-     "so a node reaches this limit at about 16,000 images."),
+    ("image names in containerd", "stores.containerd", "MAX_IMAGES", "Further images are not shared, and the log says so. An image that the kubelet pulls has three names (tag, digest and image ID), so a node reaches this limit at about 16,000 images."),
     ("blobs in containerd's content store", "stores.containerd", "MAX_LISTED_BLOBS", "The mirror ignores further blobs, and the log says so. A node normally reaches the limit on published records first."),
     ("bytes of a manifest", "oci", "MAX_MANIFEST_BYTES", "The image is not shared, and the log says so."),
-    ("records that the mirror publishes", "routing.directory", "MAX_OWN_RECORDS",
-     "Further blobs are not shared, and the metric `spegel_gossip_directory_records_refused_total` rises. "
-     "The mirror still publishes records of tags and facts, "
-     "until its total number of published records reaches twice this limit."),
+    ("records that the mirror publishes", "routing.directory", "MAX_OWN_RECORDS", "Further blobs are not shared, and the metric `spegel_gossip_directory_records_refused_total` rises. The mirror still publishes records of tags and facts, until its total number of published records reaches twice this limit."),
     ("records that the mirror stores for other mirrors", "routing.directory", "MAX_RECORDS", "The mirror refuses further records, and the metric `spegel_gossip_directory_records_refused_total` rises. Pulls anywhere in the cluster may fail to find the blobs that those records describe."),
     ("facts about images that the node has removed, in total", "routing.lookup", "MAX_UNHELD_FACTS", "The mirror forgets old facts about removed images, and the metric `spegel_gossip_facts_evicted_total` rises."),
     ("facts of a single type (such as the digests of tags) about removed images", "routing.lookup", "MAX_DURABLE_FACTS", "The mirror forgets the oldest fact of that type."),
-    ("current and past registry outages that you declared with `kubectl spegel-gossip outage start`",
-     "membership", "MAX_TOPICS",
-     "The mirror forgets the oldest outage that has ended. At most 255 outages can be in effect at once, "
-     "and `outage start` fails beyond that."),
-    ("tags that you told the mirrors to forget, with `kubectl spegel-gossip purge`", "membership", "MAX_PURGES",
-     "The mirror drops the oldest tag from its list of purged tags. A node that was offline when you "
-     "purged that tag can no longer learn of the purge, and may go on serving the tag."),
+    ("current and past registry outages that you declared with `kubectl spegel-gossip outage start`", "membership", "MAX_TOPICS", "The mirror forgets the oldest outage that has ended. At most 255 outages can be in effect at once, and `outage start` fails beyond that."),
+    ("tags that you told the mirrors to forget, with `kubectl spegel-gossip purge`", "membership", "MAX_PURGES", "The mirror drops the oldest tag from its list of purged tags. A node that was offline when you purged that tag can no longer learn of the purge, and may go on serving the tag."),
     ("connections from other mirrors", "net.wire", "LIMITS.max_connections", "The mirror closes an idle connection to make room. If all connections are busy, it refuses the new one."),
-    ("keys with which the mirrors authenticate each other", "net.wire", "MAX_KEYS",
-     "The command `spegel-gossip keyring add` fails. The mirror rejects a key file that exceeds the limit."),
+    ("keys with which the mirrors authenticate each other", "net.wire", "MAX_KEYS", "The command `spegel-gossip keyring add` fails. The mirror rejects a key file that exceeds the limit."),
     ("unfinished image pulls that you requested with `kubectl spegel-gossip prefetch`", "replication", "MAX_JOBS", "The mirror refuses further prefetches with the error `busy`."),
     ("pulls in the mirror's history", "ledger.pulls", "MAX_PULL_RECORDS", "The oldest pull disappears from the status page and from the output of `kubectl spegel-gossip why`."),
     ("images that `kubectl spegel-gossip images` lists", "diagnostics.cluster", "MAX_IMAGES", "The list is truncated, and says so."),

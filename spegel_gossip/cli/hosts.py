@@ -49,7 +49,7 @@ def hosts() -> None:
     "--link",
     is_flag=True,
     envvar="SPEGEL_GOSSIP_HOSTS_LINK",
-    help="Work around a bug in containerd 2.2 and later. The default `config_path` lists two directories, "
+    help="Work around a bug in containerd. From 2.2, the default `config_path` lists two directories, "
     "but containerd reads the list as one path. The flag creates a symlink named "
     "`/etc/containerd/certs.d:/etc/docker/certs.d` that points to the first directory.",
 )

@@ -223,7 +223,7 @@ def ring(key: str | None, as_json: bool, socket: Path) -> None:
 @click.argument("key", metavar="IMAGE|DIGEST")
 @admin_options
 def holders(key: str, as_json: bool, socket: Path) -> None:
-    """List the nodes that hold IMAGE, or the content that DIGEST identifies."""
+    """List the nodes that hold the given image or blob."""
     response: HoldersShape = admin_get(socket, "/holders", {"key": key_argument(key)})
     if image_size := _image_size(response, socket):
         response["image_size"] = image_size

@@ -104,7 +104,7 @@ REQUESTS_WAITING = Gauge(
 
 PULL_TRANSITIONS = Counter(
     "spegel_gossip_transfer_pull_transitions",
-    "Decisions by the mirror on whether a pull should use peers or the registry. Reasons include "
+    "Events that start, advance or end a pull's switch from slow peers to the registry. Reasons include "
     "`stalled` (the peers stopped sending) and `trial_won` (the registry proved faster).",
     ["reason"],
 )
