@@ -65,7 +65,12 @@ def with_wide_range(values: Sequence[float], digits: int = 1) -> str:
 
 def _timed(saved: Results, benchmark: str, part: str, seconds: str, copies: str) -> str:
     times = saved.values(benchmark, part, seconds)
-    digits = 2 if median(times) < 1 else int(median(times) < 20)
+    if median(times) < 1:
+        digits = 2
+    elif median(times) < 20:
+        digits = 1
+    else:
+        digits = 0
     shown = f"{round(saved.median(benchmark, part, copies), 1):g}"
     return f"{with_wide_range(times, digits)} s, {shown} {'copy' if shown == '1' else 'copies'}"
 
