@@ -21,7 +21,7 @@ class PullSettings:
         "mirror-registry",
         values.each(RegistryUrl.parse),
         "URL",
-        "Mirror only the listed registries, such as `https://ghcr.io`.",
+        "Mirror only the listed registries, such as `https://registry.example.com`.",
         default=(),
         is_many=True,
         default_text="all registries are mirrored",

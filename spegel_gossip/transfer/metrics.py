@@ -80,26 +80,26 @@ RECEIVED_BYTES = BYTES.labels("received", "peer")
 
 FETCHES = Counter(
     "spegel_gossip_lookup_fetches",
-    "Requests to a coordinator for a blob's source, by result: `wait`, `lease` (the registry), `read` (a "
+    "Requests to a blob's owner for a source, by result: `wait`, `lease` (the registry), `read` (a "
     "peer's complete copy), `attach` (a peer's unfinished download) or `silent` (no response).",
     ["verdict"],
 )
 
 LEASES = Counter(
     "spegel_gossip_lookup_leases",
-    "Events on this node as coordinator, such as granting a lease (`granted`) or referring a member to a "
+    "Events on this node as an owner, such as granting a lease (`granted`) or referring a member to a "
     "peer (`attached`).",
     ["what"],
 )
 
 LEASES_HELD = Gauge(
     "spegel_gossip_lookup_leases_held",
-    "Active leases for the blobs that this node coordinates.",
+    "Active leases for the blobs of which this node is the owner.",
 )
 
 REQUESTS_WAITING = Gauge(
     "spegel_gossip_lookup_fetches_waiting",
-    "Requests from members that are waiting for this node, as coordinator, to assign a download source.",
+    "Requests from members that are waiting for this node, as an owner, to assign a download source.",
 )
 
 PULL_TRANSITIONS = Counter(

@@ -72,8 +72,8 @@ STREAM_AFTER_FAILURES: Final = 2
 MAX_OWN_RECORDS: Final = 100_000
 """Maximum number of keys that this node advertises. Equal to the receiver's `MAX_RECORDS_PER_HOLDER`.
 
-Tags and facts have twice this room, and filling it takes over 15,000 images on one node. Other nodes may then
-not learn that a tag has moved.
+Tags and facts are advertised up to twice this limit, which a node reaches with over 15,000 images. Beyond
+that number, other nodes may not learn that a tag has moved.
 """
 
 

@@ -65,7 +65,7 @@ MAX_LISTED_BLOBS = 500_000
 MAX_IMAGES = 50_000
 """The maximum number of images to list from containerd. Further images are not shared with peers.
 
-If a filter excludes an image beyond this limit, the mirror withholds its layers only if it saw the pull.
+Beyond this limit, the mirror withholds a filtered image's layers only if the pull went through the mirror.
 """
 
 MAX_MESSAGE_BYTES = 64 * 1024 * 1024

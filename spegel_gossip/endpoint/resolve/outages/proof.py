@@ -8,8 +8,8 @@ fails at random would lose the check of its pull secrets whenever another reposi
 
 A proof can outlast its outage. After a registry has timed out, a pull waits only 1 s for its own probe, so a
 slow registry can count as down for 10 s after it recovers. If probes are blocked, only a test pull notices
-the recovery. That takes `TEST_INTERVAL` if the registry was returning errors. If the registry was timing out,
-it takes `TEST_TIMEOUT` plus the registry's response time.
+the recovery. The delay is then `TEST_INTERVAL` if the registry was returning errors. If the registry was
+timing out, the delay is `TEST_TIMEOUT` plus the registry's response time.
 
 A request normally counts as failed after `PROBE_PATIENCE`. Directly after a timeout, `TEST_TIMEOUT` suffices.
 
