@@ -9,6 +9,7 @@ import re
 import tarfile
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
+from pathlib import Path
 
 import pytest
 
@@ -98,12 +99,15 @@ def pull(lab, node, image, repository="team/app"):
     assert outcome.image_id, outcome.error
 
 
+def mount_for_the_mirror(node, *arguments):
+    run("nsenter", f"--target={node.process.pid}", "--mount", "mount", "--no-mtab", *arguments)
+
+
 def start_without_snapshots(node, seed, *flags):
     node.containerd.kill()
     node.start(WARM, ROOMY, *flags, seeds=[seed.address])
     node.wait_members("a", "b")
-    hide = ("mount", "--no-mtab", "-t", "tmpfs", "none", str(snapshot_root(node)))
-    run("nsenter", f"--target={node.process.pid}", "--mount", *hide)
+    mount_for_the_mirror(node, "-t", "tmpfs", "none", str(snapshot_root(node)))
     kubelet.enable_cri([node])
 
 
@@ -138,16 +142,56 @@ def own_disk(node, directory, file_system="ext4"):
         yield Disk(image, file.fileno())
 
 
-def write_as_another_program(node):
-    """Leave data in the page cache, and return a function that tells whether all of it is still unwritten."""
-    path = node.containerd.root / "other"
-    path.write_bytes(b"o" * 48 * MIB)
+class Neighbour:
+    """Another program that writes to containerd's file system. Create it before the node's programs start.
 
-    def is_unwritten():
-        extents = re.findall(r"^ *\d+:.*", run("filefrag", "-v", str(path)), re.MULTILINE)
-        return bool(extents) and all("delalloc" in extent for extent in extents)
+    The state of its file cannot show whether the mirror has flushed it, because the kernel also writes the
+    file at times, for example to reclaim memory. strace therefore records the system calls instead.
+    """
 
-    return is_unwritten
+    # An overlay flushes the file system below it when it is unmounted.
+    FLUSHES_EVERYTHING = re.compile(r'\bsync\(|syncfs\(|BTRFS_IOC_SYNC|mount\("overlay"')
+
+    def __init__(self, node, directory, monkeypatch):
+        self._file = node.containerd.root / "neighbour"
+        self._trace = directory / "flushes.trace"
+        strace = (
+            "strace",
+            "--daemonize",  # The traced program keeps the process ID that the lab signals.
+            "--follow-forks",
+            "--seccomp-bpf",
+            "--quiet=all",
+            "--signal=none",
+            "--decode-fds=path",
+            "--trace=sync,syncfs,fsync,fdatasync,sync_file_range,ioctl,mount",
+            "--output-append-mode",
+            f"--output={self._trace}",
+        )
+        monkeypatch.setattr(node, "wrapper", strace)
+        monkeypatch.setattr(node.containerd, "wrapper", strace)
+
+    def write(self):
+        """Leave data in the page cache, and forget the calls so far."""
+        self._trace.write_text("")
+        self._file.write_bytes(b"o" * 48 * MIB)
+
+    def forced_flushes(self):
+        """Return the calls by the mirror or containerd that flush the file, or a whole file system."""
+        calls = self._trace.read_text().splitlines()
+        return [call for call in calls if self.FLUSHES_EVERYTHING.search(call) or str(self._file) in call]
+
+    def has_traced(self, name):
+        return f" {name}(" in self._trace.read_text()
+
+
+def show_unwritten_bytes(node, count):
+    """Replace the running mirror's /proc/meminfo, whose real figures depend on the whole machine."""
+    text = Path("/proc/meminfo").read_text()
+    for name, kibibytes in {"Dirty": count // 1024, "Writeback": 0}.items():
+        text = re.sub(rf"^({name}: +)\d+", rf"\g<1>{kibibytes}", text, flags=re.MULTILINE)
+    path = node.directory / f"meminfo-{count}"
+    path.write_text(text)
+    mount_for_the_mirror(node, "--bind", str(path), "/proc/meminfo")
 
 
 def hold_up_unpacking(node, directory, monkeypatch):
@@ -168,8 +212,11 @@ def files_after_a_power_loss(node, crashed):
 
 
 @pytest.mark.parametrize("file_system", ["ext4", *(rarely(one) for one in MKFS if one != "ext4")])
-def test_a_few_flushes_save_a_warm_image_and_leave_other_programs_data_unwritten(lab, tmp_path, file_system):
+def test_a_few_flushes_save_a_warm_image_and_leave_other_programs_data_unwritten(
+    lab, tmp_path, monkeypatch, file_system
+):
     a, b = boot(lab)
+    neighbour = Neighbour(b, tmp_path, monkeypatch)
     address, crashes = b.directory / "proxy.sock", []
 
     def cut_power_before_the_snapshot_is_named(method, requests, _context):
@@ -184,15 +231,16 @@ def test_a_few_flushes_save_a_warm_image_and_leave_other_programs_data_unwritten
         lab.start_nodes(WARM, nodes=[a])
         b.start(WARM, f"--containerd-address={address}", seeds=[a.address])
         b.wait_members("a", "b")
-        is_unwritten = write_as_another_program(b)
+        neighbour.write()
         flushes_before = disk.flushes()
         pull(lab, a, image := image_with_files("file", 1000, 5000, is_gzipped=True, beside=LEFT_BY_APT))
         wait_warm(b, image)
         (crashed,) = crashes
         assert disk.flushes() - flushes_before < 300  # containerd and btrfs cause most of them.
         pull(lab, b, image)
-        if file_system != "btrfs":  # It writes all data by itself when this many files are created.
-            assert is_unwritten()
+        assert neighbour.forced_flushes() == []
+        assert neighbour.has_traced("sync_file_range")  # from the mirror
+        assert neighbour.has_traced("fdatasync")  # from containerd
 
     assert files_after_a_power_loss(b, crashed) == [b""] * 3 + [b"directory"] + [b"x" * 5000] * 1000
 
@@ -262,9 +310,15 @@ def has_ended_a_warming(node):
     return any(name.startswith("spegel_gossip_warmings_total") for name in node.metrics())
 
 
-@pytest.mark.parametrize("cause", ["not mounted", pytest.param("unreadable", marks=pytest.mark.matrix)])
-def test_a_flush_of_the_whole_file_system_gives_way_to_other_programs_data(lab, tmp_path, cause):
+@pytest.mark.parametrize(
+    ("cause", "stays_busy"),
+    [("not mounted", True), rarely("not mounted", False), rarely("unreadable", False)],
+)
+def test_a_flush_of_the_whole_file_system_waits_for_other_programs_data(
+    lab, tmp_path, monkeypatch, cause, stays_busy
+):
     a, b = boot(lab)
+    neighbour = Neighbour(b, tmp_path, monkeypatch)
     if lab.build.version.startswith("1.6."):
         cause = "unreadable"  # This containerd cannot flush, so it warms nothing without the mount.
     owner = {"uid": 999, "mode": 0o600} if cause == "unreadable" else {}
@@ -273,19 +327,22 @@ def test_a_flush_of_the_whole_file_system_gives_way_to_other_programs_data(lab, 
         lab.start_nodes(WARM, nodes=[a, b] if owner else [a])
         if not owner:
             start_without_snapshots(b, a, "--spare-budget=10MiB")
-        is_unwritten = write_as_another_program(b)
+        neighbour.write()
+        show_unwritten_bytes(b, 48 * MIB)
         pull(lab, a, pulled)
         wait_until(lambda: list(snapshot_root(b).glob("snapshots/*/fs/pulled-49")), what="the last file")
         pull(lab, b, pulled)
         wait_idle(b)
-        assert is_unwritten()
+        assert neighbour.forced_flushes() == []
 
-        (b.containerd.root / "other").unlink()
+        if not stays_busy:  # Otherwise the mirror flushes when its wait times out.
+            show_unwritten_bytes(b, 0)
         kubelet.remove(b, pulled.blobs[0].digest)
         wait_until(lambda: not snapshots(b), what="the pulled image to go")
         pull(lab, a, warmed, "team/app-two")
         wait_until(lambda: warmed.root.digest in warm(b), what="the image to be warm", timeout=90)
         crashed = disk.cut_power()
+        assert neighbour.forced_flushes()
 
     assert files_after_a_power_loss(b, crashed) == [b"x" * 10_000] * 50
 

@@ -133,6 +133,9 @@ class Containerd:
         self.environment: dict[str, str] = {}
         """Variables to set at the next start."""
 
+        self.wrapper: Sequence[str] = ()
+        """A command that the next start puts before containerd's."""
+
         self.has_cri = False
         """Whether the next start enables the CRI plugin."""
 
@@ -170,7 +173,7 @@ class Containerd:
             f'disabled_plugins = [{not_wanted}]\n[grpc]\n  address = "{self.socket}"\n'
             '[debug]\n  level = "warn"\n' + self._cri_config() + self.more_config
         )
-        argv = self.namespace.argv(str(self.build.daemon), "--config", str(self.config))
+        argv = self.namespace.argv(*self.wrapper, str(self.build.daemon), "--config", str(self.config))
         self._process = Process(argv, log=self.log, environment=self.environment)
 
     def _cri_config(self) -> str:
