@@ -27,3 +27,20 @@ def evict(path: Path) -> None:
     with path.open("rb") as file:
         os.fsync(file.fileno())
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def record_evictions(monkeypatch) -> list[range]:
+    """Return a list that collects the byte ranges which this process evicts from now on.
+
+    `cached_pages` cannot show that a program has left a page alone, because the kernel may reclaim any page.
+    """
+    evictions = []
+    posix_fadvise = os.posix_fadvise
+
+    def record(descriptor, offset, count, advice):
+        if advice == os.POSIX_FADV_DONTNEED:
+            evictions.append(range(offset, offset + count))
+        posix_fadvise(descriptor, offset, count, advice)
+
+    monkeypatch.setattr(os, "posix_fadvise", record)
+    return evictions

@@ -1,7 +1,5 @@
-import ctypes
 import errno
 import fcntl
-import mmap
 import os
 import select
 import socket
@@ -21,6 +19,7 @@ from fakes.blob_sources import (
     ScriptedSource,
     ScriptedStream,
 )
+from fakes.page_cache import cached_pages, evict
 from spegel_gossip.interfaces.content import BlobReader, ContentStoreUnavailableError
 from spegel_gossip.net.splice.delivery import Delivery, EndReason
 from spegel_gossip.net.splice.file_copy import THREADS, read_first
@@ -86,15 +85,6 @@ async def test_a_file_range_is_sent_exactly(
     assert received == blob(3 * MIB)[offset : offset + count]
 
 
-def cached_pages(fd: int) -> int:
-    """Count a file's pages in the page cache. Even a read with `RWF_NOWAIT` would start to load them."""
-    with mmap.mmap(fd, 0, access=mmap.ACCESS_COPY) as mapping:
-        pages = ctypes.create_string_buffer(len(mapping) // mmap.PAGESIZE)
-        start = ctypes.c_void_p(ctypes.addressof(ctypes.c_char.from_buffer(mapping)))
-        assert ctypes.CDLL(None).mincore(start, ctypes.c_size_t(len(mapping)), pages) == 0
-    return sum(page & 1 for page in pages.raw)
-
-
 @pytest.fixture
 def on_disk():
     """A directory whose files can leave the page cache. /tmp is often in memory."""
@@ -105,12 +95,9 @@ def on_disk():
 async def test_an_uncached_file_is_sent_completely(tcp_pair: Connect, blob: Blob, on_disk: Path) -> None:
     (on_disk / "blob").write_bytes(blob(4 * MIB))
     reader = FileReader(on_disk / "blob")
-    fd = reader.fileno()
-    assert fd is not None
-    os.fsync(fd)
-    os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+    evict(on_disk / "blob")
     # The kernel may keep a few pages that are in use.
-    assert cached_pages(fd) < 4 * MIB // mmap.PAGESIZE
+    assert not all(cached_pages(on_disk / "blob"))
 
     _, received = await deliver(lambda sock: Pump().send(sock, reader, 0, 4 * MIB), tcp_pair)
 

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from fakes.blob_sources import FileReader
-from fakes.page_cache import cached_pages, evict
+from fakes.page_cache import cached_pages, evict, record_evictions
 from spegel_gossip.net.splice.delivery import Delivery, Throttle
 from spegel_gossip.net.splice.file_copy import FIRST_BYTES
 from spegel_gossip.net.splice.pump import Pump
@@ -122,12 +122,14 @@ async def test_a_sent_blob_is_evicted_from_the_page_cache_only_above_the_thresho
     tcp_pair: Connect,
     blob: Blob,
     tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     size = 3 * MIB
     path = tmp_path / "blob"
     path.write_bytes(blob(size))
     evict(path)
     path.read_bytes()
+    evictions = record_evictions(monkeypatch)
     pump = Pump(drop_cache_above=threshold)
     near, far = await tcp_pair()
     # Pages that are queued in a socket cannot be evicted, so keep the buffers small.
@@ -142,6 +144,8 @@ async def test_a_sent_blob_is_evicted_from_the_page_cache_only_above_the_thresho
         both.start_soon(read_all, far)
         both.start_soon(send)
 
-    pages = cached_pages(path)
-    assert all(pages) == is_kept
-    assert all(pages[: FIRST_BYTES // mmap.PAGESIZE]) == is_kept
+    if is_kept:
+        assert evictions == []
+    else:
+        assert evictions == [range(size)]
+        assert not all(cached_pages(path)[: FIRST_BYTES // mmap.PAGESIZE])

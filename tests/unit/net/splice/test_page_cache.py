@@ -3,10 +3,9 @@ from pathlib import Path
 
 import pytest
 
-from fakes.page_cache import cached_pages
+from fakes.page_cache import cached_pages, record_evictions
 from spegel_gossip.net.splice.page_cache import EVICTION_BYTES, PageCacheEvictor
 
-PAGE = os.sysconf("SC_PAGE_SIZE")
 SIZE = 3 * EVICTION_BYTES
 
 
@@ -20,27 +19,29 @@ def cached_file(tmp_path: Path) -> Path:
     return path
 
 
-async def test_sent_pages_of_a_large_file_are_evicted(cached_file: Path) -> None:
+async def test_sent_pages_of_a_large_file_are_evicted(cached_file: Path, monkeypatch) -> None:
+    evictions = record_evictions(monkeypatch)
     with cached_file.open("rb") as file:
         fd = file.fileno()
         evictor = PageCacheEvictor(fd, start=0, threshold=SIZE)
 
         evictor.sent(2 * EVICTION_BYTES - 1)
-        assert cached_pages(cached_file)[0]
+        assert evictions == []
         evictor.sent(2 * EVICTION_BYTES)
         assert not cached_pages(cached_file)[0]
-        assert cached_pages(cached_file)[2 * EVICTION_BYTES // PAGE]
+        assert evictions == [range(EVICTION_BYTES)]
         evictor.finish(SIZE)
         assert not cached_pages(cached_file)[-1]
 
 
 @pytest.mark.parametrize("threshold", [None, SIZE + 1])
 async def test_a_file_stays_cached_unless_it_reaches_the_threshold(
-    threshold: int | None, cached_file: Path
+    threshold: int | None, cached_file: Path, monkeypatch
 ) -> None:
+    evictions = record_evictions(monkeypatch)
     with cached_file.open("rb") as file:
         evictor = PageCacheEvictor(file.fileno(), start=0, threshold=threshold)
         evictor.sent(SIZE)
         evictor.finish(SIZE)
 
-        assert cached_pages(cached_file)[0]
+        assert evictions == []
