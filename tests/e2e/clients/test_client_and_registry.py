@@ -354,8 +354,9 @@ def test_an_interrupted_pull_is_reported_and_resumed(
     reference = registry.push(images.image(43, [400_000_000]), "team/large", "v1")
     layer = images.image(43, [400_000_000]).blobs[-1].digest
     pull = Process([*PROGRAM, "pull", reference, "--layout", str(layout)], log=log)
+    ingest = layout / "ingest" / layer.replace(":", "-") / "data"
     wait_until(
-        lambda: any(path.stat().st_size > 20_000_000 for path in layout.glob("ingest/*/data")),
+        lambda: ingest.exists() and ingest.stat().st_size > 20_000_000,
         what="the layer to arrive in part",
         logs=[log],
         still_possible=pull.is_running,

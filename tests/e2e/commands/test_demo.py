@@ -46,6 +46,14 @@ def processes_of(folder: Path) -> dict[int, str]:
     return found
 
 
+def wait_for_process(folder: Path, name: str) -> int:
+    def pids() -> list[int]:
+        return [pid for pid, command in processes_of(folder).items() if f"--node-name {name} " in command]
+
+    wait_until(pids, what=f"{name} to start")
+    return pids()[0]
+
+
 def start(folder: Path, *arguments: str) -> Process:
     return Process([*DEMO, *SMALL, *arguments], log=folder / "out")
 
@@ -124,10 +132,13 @@ def test_a_killed_demo_leaves_no_process_and_the_next_run_removes_its_folder(fol
 
 def test_a_failed_check_is_reported_with_the_logs(folder: Path) -> None:
     demo = start(folder)
-    wait_for("the registry has the image", demo)
-    (registry,) = [pid for pid, command in processes_of(folder).items() if "--node-name registry" in command]
-
-    os.kill(registry, signal.SIGKILL)
+    node = wait_for_process(folder, "node-1")
+    os.kill(node, signal.SIGSTOP)  # The pulls start only once all nodes have joined.
+    try:
+        wait_for("the registry has the image", demo)
+        os.kill(wait_for_process(folder, "registry"), signal.SIGKILL)
+    finally:
+        os.kill(node, signal.SIGCONT)
 
     assert demo.wait(WAIT_TIMEOUT) == 1
     told = demo.log.read_text()

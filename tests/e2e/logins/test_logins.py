@@ -50,8 +50,8 @@ def test_only_a_secret_that_has_had_an_image_gets_it_in_an_outage(lab, tokens):
     assert pull(c, name, WRONG).image_id is None
 
     for node in lab.nodes:
-        files = [node.log, *(one for one in (node.directory / "state").rglob("*") if one.is_file())]
-        texts = [one.read_text(errors="replace") for one in files] + [str(node.metrics())]
+        written = node.log.read_bytes() + node.saved_state()
+        texts = [written.decode(errors="replace"), str(node.metrics())]
         secrets = WRONG[1], base64.b64encode(":".join(WRONG).encode()).decode(), "spegel-gossip.none"
         assert not [secret for secret in secrets for text in texts if secret in text]
 

@@ -11,7 +11,7 @@ from lab import images, kubelet
 from lab.containerd import BOTH
 from lab.process import wait_until
 from lab.tokens import LOGIN
-from lab.warming import boot, placeholder_id
+from lab.warming import ROOMY, boot, placeholder_id
 
 CONTAINERD_VERSIONS = BOTH
 IS_STOCK = True
@@ -22,7 +22,7 @@ WRONG = ("lab", "a-wrong-password")
 @pytest.fixture
 def private_lab(lab):
     lab.registry.start(is_private=True)
-    lab.start_nodes("--resolve-policy=/guarded$=login")
+    lab.start_nodes(ROOMY, "--resolve-policy=/guarded$=login")
     lab.nodes[0].wait_settled()
     return lab
 
@@ -76,11 +76,9 @@ def test_a_wrong_login_fails_once_and_is_recorded_nowhere(private_lab, prefetch)
     assert (ended.returncode, ended.stderr.count("failed (unauthorised)")) == (1, 1), ended.stderr
     assert "auth.json: check its login" in ended.stderr
     assert all("team/refused" not in node.log.read_text() for node in others)
-    files = [path for node in private_lab.nodes for path in (node.directory / "state").rglob("*")]
-    files += [path for node in private_lab.nodes for path in (node.log, node.containerd.log)]
-    written = (ended.stdout + ended.stderr).encode() + b"".join(
-        one.read_bytes() for one in files if one.is_file()
-    )
+    written = (ended.stdout + ended.stderr).encode()
+    for node in private_lab.nodes:
+        written += node.saved_state() + node.log.read_bytes() + node.containerd.log.read_bytes()
     assert WRONG[1].encode() not in written
     assert base64.b64encode(":".join(WRONG).encode()) not in written
 

@@ -80,9 +80,12 @@ def test_nodes_are_ready_and_pull_from_each_other_while_dns_and_the_api_server_a
         b.containerd.pull(reference)
 
         assert b.containerd.wrong_digests(image.digests) == []
-        dns, api_server = [
-            one for one in a.admin("/findings")["findings"] if "returned no seeds" in one["summary"]
-        ]
+
+        def failed_methods():
+            return [one for one in a.admin("/findings")["findings"] if "returned no seeds" in one["summary"]]
+
+        wait_until(lambda: len(failed_methods()) == 2, what="both methods to time out", logs=[a.log])
+        dns, api_server = failed_methods()
         assert (api_server["check"], dns["check"]) == ("api-server", "seeds")
         assert ("API server" in api_server["remedy"], "DNS" in dns["remedy"]) == (True, True)
         # Check that the nodes did try both discovery methods.

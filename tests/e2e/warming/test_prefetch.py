@@ -15,6 +15,7 @@ from lab.front import NOTICE, Front
 from lab.node import PEER_PORT, PROGRAM, Node
 from lab.once import assert_sent_once
 from lab.process import wait_until
+from lab.warming import ROOMY
 
 CONTAINERD_VERSIONS = BOTH
 NODES = 4
@@ -29,7 +30,7 @@ def with_cri(lab: Lab) -> None:
             node.containerd.begin_start()
     for node in lab.nodes:
         node.containerd.wait_ready()
-    lab.start_nodes()
+    lab.start_nodes(ROOMY)
     lab.nodes[0].wait_settled()
 
 

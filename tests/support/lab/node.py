@@ -6,7 +6,7 @@ import signal
 import socket
 import sys
 from collections.abc import Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
@@ -136,6 +136,15 @@ class Node:
         self.stop()
         self.start()
         self.wait_ready()
+
+    def saved_state(self) -> bytes:
+        """Return the contents of all files in the state directory, joined."""
+        contents = []
+        for path in (self.directory / "state").rglob("*"):
+            if path.is_file():
+                with suppress(FileNotFoundError):  # A running mirror renames its temporary files.
+                    contents.append(path.read_bytes())
+        return b"".join(contents)
 
     def readiness(self) -> tuple[int, dict[str, Any]]:
         """Return the status and body of /readyz, or (0, {}) if the mirror is unreachable."""
