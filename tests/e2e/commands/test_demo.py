@@ -47,11 +47,16 @@ def processes_of(folder: Path) -> dict[int, str]:
 
 
 def wait_for_process(folder: Path, name: str) -> int:
-    def pids() -> list[int]:
-        return [pid for pid, command in processes_of(folder).items() if f"--node-name {name} " in command]
+    pids = []
 
-    wait_until(pids, what=f"{name} to start")
-    return pids()[0]
+    def has_one_match() -> bool:
+        """A starting node's child has the node's arguments until the child calls `exec`."""
+        nonlocal pids
+        pids = [pid for pid, command in processes_of(folder).items() if f"--node-name {name} " in command]
+        return len(pids) == 1
+
+    wait_until(has_one_match, what=f"{name} to start")
+    return pids[0]
 
 
 def start(folder: Path, *arguments: str) -> Process:

@@ -143,13 +143,14 @@ def own_disk(node, directory, file_system="ext4"):
 
 
 class Neighbour:
-    """Another program that writes to containerd's file system. Create it before the node's programs start.
+    """Another program that writes a file to containerd's file system.
 
-    The state of its file cannot show whether the mirror has flushed it, because the kernel also writes the
-    file at times, for example to reclaim memory. strace therefore records the system calls instead.
+    A written file does not prove that the mirror has flushed the file, because the kernel also writes data,
+    for example to reclaim memory. strace therefore records the system calls of the mirror and containerd.
+    Create the neighbour before these two programs start.
     """
 
-    # An overlay flushes the file system below it when it is unmounted.
+    # Mounting an overlay counts, because the later unmount flushes the underlying file system.
     FLUSHES_EVERYTHING = re.compile(r'\bsync\(|syncfs\(|BTRFS_IOC_SYNC|mount\("overlay"')
 
     def __init__(self, node, directory, monkeypatch):
