@@ -19,7 +19,6 @@ PAGES = sorted(
         *ROOT.glob("*.md"),
         *ROOT.glob("[a-z]*/README.md"),
         *ROOT.glob("tests/*/README.md"),
-        ROOT / "tests" / "allowances.md",
         *DOCS.rglob("*.md"),
         *(ROOT / "deploy").rglob("*.md"),
     ]

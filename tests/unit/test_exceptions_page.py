@@ -10,7 +10,9 @@ from simulation.verdict import EXCEPTED, Finding
 from twin.exceptions import EXCEPTIONS, QUEUE_EXCEPTIONS
 
 ROOT = Path(__file__).parents[2]
-PAGES = "".join((ROOT / name).read_text() for name in ("docs/internals/exceptions.md", "tests/allowances.md"))
+PAGES = "".join(
+    (ROOT / name).read_text() for name in ("docs/internals/exceptions.md", "docs/reference/allowances.md")
+)
 ENTRIES = dict(re.findall(r"^### (.+?)\n(.*?)(?=^#|\Z)", PAGES, re.MULTILINE | re.DOTALL))
 BOUND = "at most twice as long as with no mirror, plus 3 s"
 
