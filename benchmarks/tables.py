@@ -99,18 +99,8 @@ def headline(saved: Results) -> Rows:
             *("rollouts", "slow-", "cold, "),
         ),
         (
-            "**A peer has the image.** Three nodes pull the image over 50 Mbit/s links. The registry is "
-            "slow.",
-            *("rollouts", "slow-", "held, "),
-        ),
-        (
             "**A far registry,** 80 ms away. One node pulls an image of 16 MB that a peer has.",
             *("far", "pulls_80-", "held, "),
-        ),
-        ("**A new image** from that registry, on four nodes at once.", "far", "pulls_80-", "herd, "),
-        (
-            "**`imagePullPolicy: Always`** with that registry. The node already has the image.",
-            *("far", "pulls_80-", "always, "),
         ),
         (
             "**A fast registry.** Three nodes pull a new image of 160 MB over 1 Gbit/s links. Unpacking on "
@@ -124,13 +114,6 @@ def headline(saved: Results) -> Rows:
         ),
     ):
         yield title, *(cell(benchmark, part + one, prefix) for one in CONTESTANTS)
-    yield (
-        "**A second image** on those nodes. The slow node remembers that it was slow, and lets a faster node "
-        "download. The *no mirror* and *Spegel* results are copied from the row above.",
-        cell("uneven", "small_image_first-no_mirror", ""),
-        cell("uneven", "small_image_first-spegel", ""),
-        cell("uneven", "small_image_first-ours", "next image, "),
-    )
     yield (
         "**A rolling update** with a fast registry and warm updates. Four nodes with slow links and disks "
         "take turns to pull a 12 MB update. The result is the sum of their pull times.",
