@@ -1,0 +1,38 @@
+import time
+from contextlib import ExitStack
+
+import pytest
+import trio
+
+from integration.endpoint.resolve.mirrors import HOUR, MirrorUnderTest
+from integration.net.wire.endpoints import make_keyring
+from integration.routing.lookup.nodes import Nodes
+from spegel_gossip.endpoint.resolve import upstreams
+from spegel_gossip.endpoint.rules import RegistryConfig
+
+
+@pytest.fixture
+async def start(fetcher, virtual_time, monkeypatch):
+    """Return a function that starts a mirror, which joins the mirrors that are already running."""
+    monkeypatch.setattr(upstreams, "RATE_WINDOW", 0)
+    began_at, mirrors = time.time() - HOUR, []
+
+    def wall_clock():
+        virtual_time.jump(0.002)  # No two events share a millisecond.
+        return began_at + trio.current_time()
+
+    with ExitStack() as stack:
+        async with trio.open_nursery() as nursery:
+            nodes = Nodes(nursery, stack, make_keyring())
+
+            async def start(name="a", *, state_dir=None, **config):
+                node = await nodes.make(name, state_dir=state_dir)
+                node.meets(*(one.node for one in mirrors if not one.node.scope.cancel_called))
+                mirror = MirrorUnderTest(node, fetcher, wall_clock, RegistryConfig(**config))
+                nursery.start_soon(mirror.resolver.run)
+                await nursery.start(mirror.server.run)
+                mirrors.append(mirror)
+                return mirror
+
+            yield start
+            nursery.cancel_scope.cancel()
