@@ -148,7 +148,10 @@ class Purge:
     now_ms: int
 
     def covers(self, at_ms: int) -> bool:
-        """Return whether the purge applies to a record with this time. One from the future may be older."""
+        """Return whether the purge applies to a record with this time.
+
+        A time in the future comes from a wrong clock. Such a record may predate the purge, so it is covered.
+        """
         return not self.local_ms < at_ms <= self.now_ms + MAX_CLOCK_LEAD_MS
 
 
@@ -230,7 +233,11 @@ class Facts(Protocol):
         """Keep all facts about a topic, and copy those of other nodes, until a matching `release`."""
 
     def release(self, topic: str) -> None:
-        """Undo one `hold`. After the last, the topic's facts stay until newer ones need the room."""
+        """Undo one `hold`. Once a topic has no holds, its facts may be evicted to make room for others."""
 
     def release_restored(self) -> None:
-        """Allow the eviction of saved facts. Call this once the topics of all stored images are held."""
+        """Release the topics that were loaded from the state file, so that their facts can be evicted.
+
+        These topics are held at startup, because the node does not yet know which images it has. Before you
+        call this, call `hold` for the topics of each image in the store, or that image may lose its facts.
+        """

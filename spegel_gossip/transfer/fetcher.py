@@ -74,14 +74,14 @@ class PeerBlobFetcher:
             sources.close(len(data))
         metrics.FIRST_BYTE_SECONDS.labels("manifest").observe(trio.current_time() - started_at)
         peers.received(digest, holder, len(data))
-        peers.suspects.forget_senders(digest)  # It is verified, so a corrupt download has another cause.
+        peers.suspects.forget_senders(digest)  # The manifest is verified, so its sender is not a suspect.
         return data
 
     async def _sources(
         self, digest: Digest, *, start: int, may_lease: bool, is_manifest: bool = False
     ) -> Sources:
         """Return the swarm's sources if the request can join it, or else a `HolderSearch`."""
-        # Without a swarm, this is the first chance to tell a banned sender too.
+        # With a swarm, `reject` has already asked the banned senders to check their copies.
         is_banned = self._peers.suspects.of(digest).values()
         if is_banned and not (self._swarm and all(is_banned)):
             with trio.move_on_after(SLACK):
@@ -135,7 +135,10 @@ class PeerBlobFetcher:
 
 
 class CopyFetcher(PeerBlobFetcher):
-    """A `CopySource`. Its bytes count for no pull."""
+    """Downloads from peers for the copies of images that the mirror makes itself. Implements `CopySource`.
+
+    No pull has asked for these bytes, so they are counted separately from the bytes of pulls.
+    """
 
     def __init__(self, swarm: Swarm) -> None:
         super().__init__(swarm.following.peers, swarm)

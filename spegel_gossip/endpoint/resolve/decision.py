@@ -4,15 +4,17 @@
 request, so `decide` returns a `Need` for such an input only when the input matters. `upstreams` then gathers
 the input. This module does no I/O.
 
-The cluster resolves the name of an image that a node has pulled if all of these conditions hold:
+Under the policies `fallback` and `login`, the cluster resolves the name of a pulled image in three cases:
 
-1. The pull is the retry of a failed attempt (`ledger/attempts.py` and `Situation.retry_age`).
-2. The pull's own probe fails, at a step that probes have passed before (`_state_of_failure`).
-3. Under the policy `login`, the pull's login has a grant. A node supplies the manifest (`decide`).
-4. `outages/proof.py` proves that the failure is part of an outage.
+1. The registry is down. The pull's own probe fails at a step that probes have passed before
+   (`_state_of_failure`), and `outages/proof.py` proves that the failure is part of an outage. A first attempt
+   is enough, unless pods may be spared, as when only anonymous tokens fail or the mirror's probes are
+   blocked. The pull must then be the retry of a failed attempt (`Situation.retry_age`).
+2. The registry is rate limiting a public repository, and the pull is a retry (`_is_rate_limited`).
+3. An operator has declared an outage.
 
-For a public image, a rate limit replaces conditions 2 and 4 (`_is_rate_limited`). Otherwise condition 1 is
-needed only if the probe's failure may not affect pods, as when only anonymous tokens fail.
+In each case a node must supply the manifest, and under `login` the pull's login must have a grant.
+`_ACTIONS` has the rules for imported and retagged images.
 """
 
 from __future__ import annotations

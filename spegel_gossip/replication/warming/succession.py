@@ -145,9 +145,13 @@ class ImageRelease:
         """Return the groups of images that this one belongs to, from the nearest to the whole series.
 
         For `2.3.0-cuda11.8` those are the tag itself, `2.3.*-cuda11.8`, `2.*-cuda11.8` and `*-cuda11.8`, and
-        then the same for any `cuda`. Dates form no groups. Without a version, the base layer does.
+        then the same for any `cuda`.
 
-        `counters` has the words of the suffixes that select no variant.
+        A date in a tag is not split like a version, so `2024.05.01` is no nearer to `2024.05.30` than to
+        `2024.06.01`. If a tag has neither a version nor a date, as with a commit hash, the images with the
+        same base layer form a group instead.
+
+        `counters` lists the words of the suffixes that count rebuilds, and therefore do not select a variant.
         """
         variant = tuple(number for word, number in self.suffixes if word not in counters)
         variants = dict.fromkeys([variant, ()])
