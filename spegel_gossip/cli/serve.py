@@ -68,20 +68,16 @@ def serve(layout: Path, listen: str) -> None:
 
 
 async def _run(store: ServedLayout, listener: socket.socket) -> None:
-    pump = Pump()
     service = StandaloneRegistry(store, store.tags_of, default_registry=ANY_REGISTRY)
-    registry = RegistryServer(listener, service, health=lambda: _health(store), pump=pump)
-    try:
-        with trio.open_signal_receiver(*termination_signals()) as signals:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(store.run, _ignore)
-                await nursery.start(registry.run)
-                await anext(signals)
-                nursery.start_soon(_drain, registry, nursery.cancel_scope)
-                await anext(signals)
-                nursery.cancel_scope.cancel()
-    finally:
-        pump.close()
+    registry = RegistryServer(listener, service, health=lambda: _health(store), pump=Pump())
+    with trio.open_signal_receiver(*termination_signals()) as signals:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(store.run, _ignore)
+            await nursery.start(registry.run)
+            await anext(signals)
+            nursery.start_soon(_drain, registry, nursery.cancel_scope)
+            await anext(signals)
+            nursery.cancel_scope.cancel()
 
 
 async def _drain(registry: RegistryServer, scope: trio.CancelScope) -> None:

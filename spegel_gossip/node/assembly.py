@@ -119,7 +119,6 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
     resolver = resolution.resolver
 
     pump = Pump(drop_cache_above=config.drop_cache_above, thread_time=machine.thread_time)
-    stack.callback(pump.close)
     fetcher, swarm = make_transfers(
         config, machine, wire, store=store, lookup=routing.lookup, resolver=resolver, ledger=ledger, pump=pump
     )

@@ -4,7 +4,7 @@ pump         the entry point
 file_copy    sends a file
 socket_copy  relays a peer's socket
 delivery     writes to the client's socket, with a rate limit and stall detection
-pipes        the pool of pipes that splice(2) needs
+pipes        the pipes that splice(2) needs
 page_cache   evicts the sent parts of large files
 kernel       system calls that a kernel or sandbox may lack
 loop_lag     measures event loop lag

@@ -8,6 +8,7 @@ from __future__ import annotations
 import errno
 import select
 import time
+from contextlib import closing
 from typing import Final
 
 import trio
@@ -15,7 +16,7 @@ import trio
 from spegel_gossip.net.http.connection import DISCONNECT_ERRNOS
 from spegel_gossip.net.splice.delivery import BodyWriter, ClientGoneError, SourceFailedError
 from spegel_gossip.net.splice.kernel import SPLICE_FLAGS, UNSUPPORTED_ERRNOS, read_cached, sendfile, splice
-from spegel_gossip.net.splice.pipes import Pipe, PipePool
+from spegel_gossip.net.splice.pipes import Pipe
 from spegel_gossip.util.resources import run_in_thread
 
 FIRST_BYTES: Final = 64 << 10
@@ -77,9 +78,8 @@ class ThreadTime:
 class FileSender:
     """Sends files to sockets. The transfers take turns on a limited number of worker threads."""
 
-    def __init__(self, pipes: PipePool, thread_time: ThreadTime) -> None:
+    def __init__(self, thread_time: ThreadTime) -> None:
         self._time = thread_time
-        self._pipes = pipes
         self._threads = trio.CapacityLimiter(THREADS)
         self._ready = 0
         """Number of transfers that are using or waiting for a worker thread."""
@@ -127,7 +127,7 @@ class FileSender:
     def _send(self, out: int, fd: int, offset: int, count: int) -> tuple[int, bool]:
         """Send up to `count` bytes in a time slice. Return how many, and whether the socket is full."""
         sent, ends_at = 0, self._time.current_time() + ROUND_SECONDS * min(1, THREADS / self._ready)
-        with self._pipes.borrow() as pipe:
+        with closing(Pipe()) as pipe:
             while sent < count and (left := ends_at - self._time.current_time()) > 0:
                 try:
                     sent += _move(out, fd, pipe, offset + sent, count - sent)

@@ -1,11 +1,14 @@
-"""A pool of pipes for splice(2), which needs a pipe to move data between sockets or files."""
+"""Pipes for splice(2), which needs a pipe to move data between sockets or files.
+
+A pipe's capacity counts against its user's quota even while the pipe is empty, and all of root's containers
+share one quota. So no pipe is kept for later.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import fcntl
 import os
-from collections.abc import Iterator
 
 PIPE_SIZES = (1 << 20, 256 << 10)
 """Pipe capacities in bytes, tried in order until the kernel accepts one.
@@ -18,9 +21,6 @@ MIN_SPLICE_CAPACITY = 64 << 10
 
 The kernel creates pipes of only 8 KiB once a user exceeds the pipe memory limit.
 """
-
-MAX_IDLE_PIPES = 16
-"""Maximum number of empty pipes kept for reuse. An empty pipe uses no buffer memory."""
 
 
 class Pipe:
@@ -51,38 +51,3 @@ class Pipe:
         if self.reader >= 0:
             os.close(self.reader)
             os.close(self.writer)
-
-
-class PipePool:
-    """Keeps empty pipes for reuse by later splice calls."""
-
-    def __init__(self, *, max_idle: int = MAX_IDLE_PIPES) -> None:
-        self._idle: list[Pipe] = []
-        self._max_idle = max_idle
-
-    @contextlib.contextmanager
-    def borrow(self) -> Iterator[Pipe]:
-        """Provide an empty pipe for the duration of a `with` block.
-
-        Afterwards, the pipe returns to the pool if it is empty and large enough. Otherwise it is closed.
-        """
-        try:
-            pipe = self._idle.pop()
-        except IndexError:
-            pipe = Pipe()
-        try:
-            yield pipe
-        finally:
-            if pipe.pending == 0 and pipe.is_large_enough and len(self._idle) < self._max_idle:
-                self._idle.append(pipe)
-            else:
-                pipe.close()
-
-    def close(self) -> None:
-        """Close the idle pipes."""
-        while self._idle:
-            self._idle.pop().close()
-
-    def __del__(self) -> None:
-        """Close the idle pipes, in case `close` was never called."""
-        self.close()

@@ -29,7 +29,6 @@ from spegel_gossip.net.splice.delivery import (
 )
 from spegel_gossip.net.splice.file_copy import FIRST_BYTES, FileSender, ThreadTime, read_first
 from spegel_gossip.net.splice.page_cache import PageCacheEvictor
-from spegel_gossip.net.splice.pipes import PipePool
 from spegel_gossip.net.splice.socket_copy import SocketCopier
 from spegel_gossip.oci.range import ByteRange
 
@@ -82,7 +81,7 @@ class Pump:
         *,
         progress_timeout: float = PROGRESS_TIMEOUT,
         drop_cache_above: int | None = None,
-        make_copier: Callable[[PipePool], SocketCopier] = SocketCopier,
+        copier: SocketCopier | None = None,
         thread_time: ThreadTime | None = None,
     ) -> None:
         """Files of at least `drop_cache_above` bytes are evicted from the page cache as they are sent."""
@@ -90,9 +89,8 @@ class Pump:
         self.active = 0
         """The number of transfers in progress."""
         self._queues = SendQueues()
-        self._pipes = PipePool()
-        self._files = FileSender(self._pipes, thread_time or ThreadTime())
-        self._socket_copier = make_copier(self._pipes)
+        self._files = FileSender(thread_time or ThreadTime())
+        self._socket_copier = copier or SocketCopier()
 
     @property
     def is_zero_copy(self) -> bool:
@@ -192,10 +190,6 @@ class Pump:
         """Drop a blob from the page cache if it is as large as `drop_cache_above`."""
         if (fd := source.fileno()) is not None:
             PageCacheEvictor(fd, start=0, threshold=self._drop_cache_above).finish(source.size)
-
-    def close(self) -> None:
-        """Close the idle pipes that are kept for the splice system call."""
-        self._pipes.close()
 
     def writer(
         self, sock: trio.socket.SocketType, throttle: Throttle | None, permit: Permit | None = None

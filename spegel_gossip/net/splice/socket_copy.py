@@ -6,16 +6,16 @@ available.
 
 from __future__ import annotations
 
-import contextlib
 import os
 from collections.abc import Callable
+from contextlib import closing, suppress
 
 import trio
 
 from spegel_gossip.interfaces.transfer import Segment
 from spegel_gossip.net.splice.delivery import BodyWriter, ClientGoneError
 from spegel_gossip.net.splice.kernel import SPLICE_FLAGS, UNSUPPORTED_ERRNOS, splice
-from spegel_gossip.net.splice.pipes import Pipe, PipePool
+from spegel_gossip.net.splice.pipes import Pipe
 
 BATCH_SECONDS = 0.1
 """Seconds of incoming data to let accumulate in a peer's socket before reading it.
@@ -116,9 +116,8 @@ class SocketCopier:
     Transfers take turns, so that the event loop can still answer membership pings promptly.
     """
 
-    def __init__(self, pipes: PipePool, *, splice: Callable[..., int] = splice) -> None:
-        """Create a copier that takes its pipes from `pipes`. Tests can replace the `splice` system call."""
-        self._pipes = pipes
+    def __init__(self, *, splice: Callable[..., int] = splice) -> None:
+        """Tests can replace the `splice` system call."""
         # A task that acquires the semaphore resumes in the next iteration, which bounds the work in each.
         self._turns = trio.Semaphore(RELAYS_PER_ITERATION)
         self._active = 0
@@ -150,13 +149,13 @@ class SocketCopier:
         Return False if the caller must copy the bytes instead, because splice is unavailable or the pipe is
         too small.
         """
-        with self._pipes.borrow() as pipe:
+        with closing(Pipe()) as pipe:
             if not pipe.is_large_enough:
                 return False
             try:
                 await self._splice(source, writer, stop, pipe)
             finally:
-                with contextlib.suppress(OSError):  # closed
+                with suppress(OSError):  # closed
                     source.set_low_watermark(1)
         return self.can_splice
 

@@ -1,7 +1,7 @@
 """Two hops over real sockets: holder, this node's fetcher and pump, the client of its HTTP server."""
 
 import socket
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 
 import pytest
 import trio
@@ -42,14 +42,13 @@ class Mirror:
 
 
 @pytest.fixture
-async def mirror(fetcher: PeerBlobFetcher, running: trio.Nursery) -> AsyncIterator[Mirror]:
+async def mirror(fetcher: PeerBlobFetcher, running: trio.Nursery) -> Mirror:
     mirror = Mirror(fetcher)
     listener = socket.create_server(("127.0.0.1", 0))
     listener.setblocking(False)
     mirror.port = listener.getsockname()[1]
     await running.start(HttpServer(listener, mirror).run)
-    yield mirror
-    mirror.pump.close()
+    return mirror
 
 
 def dying(data: bytes, given: int, ending: Ending) -> Callable[[str], RawAnswer]:

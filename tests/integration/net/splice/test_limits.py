@@ -2,8 +2,9 @@ import fcntl
 import os
 import sys
 import termios
-from functools import partial
+from pathlib import Path
 
+import pytest
 import trio
 
 from fakes.blob_sources import FileReader, ScriptedSource, ScriptedStream
@@ -13,14 +14,35 @@ from spegel_gossip.net.splice.socket_copy import SocketCopier
 MIB = 1 << 20
 
 
-async def relay(pump, data, tcp_pair, nursery):
+async def send(pump, source, tcp_pair):
     near, far = await tcp_pair()
     received = b""
     async with trio.open_nursery() as sending:
-        sending.start_soon(pump.send, near, ScriptedStream(data, [ScriptedSource()], nursery), 0, len(data))
-        while len(received) < len(data):
+        sending.start_soon(pump.send, near, source, 0, source.size)
+        while len(received) < source.size:
             received += await far.recv(MIB)
     return received
+
+
+async def relay(pump, data, tcp_pair, nursery):
+    return await send(pump, ScriptedStream(data, [ScriptedSource()], nursery), tcp_pair)
+
+
+def open_pipes():
+    return {link.readlink() for link in Path("/proc/self/fd").iterdir() if link.is_fifo()}
+
+
+@pytest.mark.parametrize("origin", ["file", "peer"])
+async def test_no_pipe_outlives_its_transfer(origin, tcp_pair, blob, nursery, tmp_path):
+    (tmp_path / "blob").write_bytes(blob(MIB))
+    pump, before = Pump(), open_pipes()
+
+    if origin == "file":
+        await send(pump, FileReader(tmp_path / "blob"), tcp_pair)
+    else:
+        await relay(pump, blob(MIB), tcp_pair, nursery)
+
+    assert open_pipes() <= before
 
 
 async def test_stalled_readers_pin_a_bounded_amount_of_memory(tcp_pair, blob, tmp_path):
@@ -43,7 +65,7 @@ async def test_a_relay_copies_when_the_pipe_budget_is_used_up(tcp_pair, blob, nu
         calls.append(arguments)
         return os.splice(*arguments, **options)
 
-    pump = Pump(make_copier=partial(SocketCopier, splice=splice))
+    pump = Pump(copier=SocketCopier(splice=splice))
     for pipe_size, is_spliced in ((8192, False), (MIB, True)):
         monkeypatch.setattr("spegel_gossip.net.splice.pipes.PIPE_SIZES", (pipe_size,))
 

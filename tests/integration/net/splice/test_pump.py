@@ -196,14 +196,13 @@ async def test_file_transfers_use_at_most_one_pipe_per_thread(
             super().close()
             opened.remove(self)
 
-    monkeypatch.setattr("spegel_gossip.net.splice.pipes.Pipe", CountedPipe)
+    monkeypatch.setattr("spegel_gossip.net.splice.file_copy.Pipe", CountedPipe)
     pump = Pump()
 
     async with trio.open_nursery() as transfers:
         for _ in range(3 * THREADS):
             send = partial(pump.send, source=FileReader(tmp_path / "blob"), offset=0, count=MIB)
             transfers.start_soon(deliver, send, tcp_pair)
-    pump.close()
 
     assert max(at_once) <= THREADS
 
@@ -319,7 +318,7 @@ async def test_a_relay_falls_back_to_copying_without_splice(
 
     sources = [ScriptedSource(400_000, Ending.CLOSE), ScriptedSource(head=9)]
     stream = ScriptedStream(blob(MIB), sources, nursery)
-    pump = Pump(make_copier=partial(SocketCopier, splice=no_splice))
+    pump = Pump(copier=SocketCopier(splice=no_splice))
 
     _, received = await deliver(lambda sock: pump.send(sock, stream, 0, MIB), tcp_pair)
 
@@ -498,7 +497,6 @@ async def test_a_hundred_concurrent_transfers_complete(
             transfers.start_soon(transfer, number)
 
     assert arrived == [True] * 100
-    pump.close()
 
 
 async def test_a_write_of_several_buffers_resumes_wherever_the_socket_fills(
