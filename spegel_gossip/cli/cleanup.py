@@ -183,7 +183,8 @@ def _release_content(values: Mapping[str, Any], state_dir: Path | None = None) -
     from spegel_gossip.stores.containerd.copies.deletion import delete_copies, delete_pulled_names
     from spegel_gossip.stores.containerd.copies.pull_journal import PullJournal
     from spegel_gossip.stores.containerd.disk.labels import release_all
-    from spegel_gossip.stores.containerd.service import ContainerdService, diagnose_socket
+    from spegel_gossip.stores.containerd.service import ContainerdService
+    from spegel_gossip.stores.containerd.socket_diagnosis import diagnose_socket
 
     config = ContainerdConfig(address=values["containerd_address"], namespace=values["containerd_namespace"])
     if (problem := diagnose_socket(config.address)) is not None:

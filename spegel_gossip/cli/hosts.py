@@ -18,6 +18,7 @@ from spegel_gossip.pullpath.hosts.link import LinkError, create_link, remove_lin
 from spegel_gossip.pullpath.hosts.plan import HostsEntry, HostsState
 from spegel_gossip.pullpath.hosts.settling import Settling
 from spegel_gossip.stores.containerd.config import ContainerdConfig
+from spegel_gossip.stores.containerd.socket_diagnosis import diagnose_socket
 from spegel_gossip.util.findings import Level
 from spegel_gossip.util.node_files import node_root
 from spegel_gossip.util.paths import exists
@@ -167,9 +168,6 @@ def _link(address: Path, config: HostsConfig, configuration: Configuration | Non
 
     `address` is containerd's socket. Nothing is created if its configuration does not call for the link.
     """
-    # Imported here because grpc is slow to import.
-    from spegel_gossip.stores.containerd.service import diagnose_socket
-
     if configuration is None:
         problem = diagnose_socket(address) or "it does not respond, so check its log"
         raise LinkError(f"--link needs a running containerd: {problem}")

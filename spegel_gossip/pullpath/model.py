@@ -29,7 +29,7 @@ from spegel_gossip.pullpath.containerd_config.config_toml import environment_of,
 from spegel_gossip.pullpath.hosts.checks import check_other_hosts
 from spegel_gossip.pullpath.hosts.document import mirror_url
 from spegel_gossip.pullpath.hosts.endpoints import HostList, hosts_from_mirrors, read_hosts
-from spegel_gossip.stores.containerd.service import diagnose_socket
+from spegel_gossip.stores.containerd.socket_diagnosis import diagnose_socket
 from spegel_gossip.swarm.slots import DEFAULT_SLOTS
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Finding, format_names

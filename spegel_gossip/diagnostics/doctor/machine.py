@@ -150,7 +150,8 @@ def containerd(
         read_configuration,
     )
     from spegel_gossip.stores.containerd.listing import choose_root
-    from spegel_gossip.stores.containerd.service import ContainerdService, diagnose_socket
+    from spegel_gossip.stores.containerd.service import ContainerdService
+    from spegel_gossip.stores.containerd.socket_diagnosis import diagnose_socket
 
     error = diagnose_socket(config.address)
     if error is not None:

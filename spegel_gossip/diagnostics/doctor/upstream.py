@@ -24,8 +24,8 @@ from spegel_gossip.pullpath.containerd_config.checks import CRI_NAMESPACE, read_
 from spegel_gossip.pullpath.containerd_config.config_toml import environment_of
 from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.stores.containerd.config import ContainerdConfig
+from spegel_gossip.stores.containerd.link import ContainerdLink
 from spegel_gossip.stores.containerd.puller import ContainerdPuller
-from spegel_gossip.stores.containerd.service import ContainerdLink
 
 TIMEOUT: Final = 15.0
 

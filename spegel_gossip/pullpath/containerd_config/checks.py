@@ -28,7 +28,9 @@ from spegel_gossip.pullpath.containerd_config.config_toml import (
 from spegel_gossip.pullpath.containerd_config.patch import Edit, render_diff, restart_advice
 from spegel_gossip.pullpath.containerd_config.path_list import PathListTester
 from spegel_gossip.stores.containerd.config import ContainerdConfig
-from spegel_gossip.stores.containerd.service import ContainerdLink, ContainerdService, diagnose_socket
+from spegel_gossip.stores.containerd.link import ContainerdLink
+from spegel_gossip.stores.containerd.service import ContainerdService
+from spegel_gossip.stores.containerd.socket_diagnosis import diagnose_socket
 from spegel_gossip.util.findings import Check, Finding, Level, format_names
 from spegel_gossip.util.node_files import NODE_ROOT, is_in_pod
 from spegel_gossip.util.selinux import permission_remedy

@@ -22,7 +22,8 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.stores.containerd.api import cri_pb2
 from spegel_gossip.stores.containerd.config import ContainerdConfig
-from spegel_gossip.stores.containerd.service import ContainerdLink, ContainerdService
+from spegel_gossip.stores.containerd.link import ContainerdLink
+from spegel_gossip.stores.containerd.service import ContainerdService
 from spegel_gossip.util.resources import run_in_thread
 
 NAMESPACE: Final = "k8s.io"

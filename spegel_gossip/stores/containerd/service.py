@@ -1,6 +1,6 @@
 """A client for containerd's gRPC API. Only this module and `puller` import grpc.
 
-All calls block and run in worker threads, because grpcio does not support trio. Each call has a deadline,
+grpcio does not support trio, so all calls block, and `link` runs them in threads. Each call has a deadline,
 because trio cannot cancel a thread. The generated stubs are untyped, so their results are converted here.
 """
 
@@ -8,23 +8,20 @@ from __future__ import annotations
 
 import json
 import queue
-import socket
 import uuid
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import grpc
 import structlog
-import trio
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.field_mask_pb2 import FieldMask
 from google.protobuf.message import DecodeError
 
-from spegel_gossip.errors import Explanation
 from spegel_gossip.interfaces.content import BlobAdded, ContentMismatchError, ContentStoreUnavailableError
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
@@ -53,9 +50,6 @@ from spegel_gossip.stores.containerd.api import (
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.copies.records import SPARE_LABEL, decode_spare
 from spegel_gossip.stores.inventory import ImageRecord, IngestRecord
-from spegel_gossip.util.paths import is_dir
-from spegel_gossip.util.permissions import access_remedy
-from spegel_gossip.util.resources import run_in_thread
 
 log = structlog.get_logger(__name__)
 
@@ -74,9 +68,6 @@ MAX_MESSAGE_BYTES = 64 * 1024 * 1024
 MAX_WRITE_BYTES = 512 * 1024
 """The maximum payload of one write request. Requests are copied several times, so large ones cost memory."""
 
-MAX_CALLS = 8
-"""The maximum number of concurrent gRPC calls. Calls are short, so more threads would not help."""
-
 GC_REFERENCE = "containerd.io/gc.ref.content."
 """The prefix of containerd's reference labels, which protect the named blob from garbage collection."""
 
@@ -93,8 +84,6 @@ _ARCHIVE_NAMES = ("io.containerd.image.name", "org.opencontainers.image.ref.name
 """Annotations that name an image in an archive. Imported images have them, and pulled images do not."""
 
 _LEASE_HEADER = "containerd-lease"
-
-T = TypeVar("T")
 
 _CHANNEL_OPTIONS = (
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
@@ -539,105 +528,4 @@ def _parse_event(topic: str, data: bytes) -> ServiceEvent | None:
             "skipped a malformed containerd event; the next scan of the content store will find the change",
             topic=topic[:100],
         )
-    return None
-
-
-class ContainerdLink:
-    """The shared async connection to containerd, which `ContainerdWatcher` opens and closes."""
-
-    def __init__(self, config: ContainerdConfig) -> None:
-        self.config = config
-        self._limiter = trio.CapacityLimiter(MAX_CALLS)
-        self._service: ContainerdService | None = None
-        self._reason = f"not yet connected to containerd at {config.address}"
-        self.connected = trio.Event()
-        """Set when the next connection to containerd is established, and then replaced with a new event."""
-
-        self.version = ""
-        """The version that containerd reported on the most recent connection."""
-
-    @property
-    def is_up(self) -> bool:
-        return self._service is not None
-
-    async def connect(self) -> None:
-        """Connect, and check that containerd responds.
-
-        Raises:
-            ContentStoreUnavailableError: the connection failed.
-        """
-        reason = diagnose_socket(self.config.address)
-        if reason is not None:
-            raise ContentStoreUnavailableError(reason.summary, remedy=reason.remedy)
-        service = ContainerdService(self.config)
-        try:
-            self.version = await self.run(service.version)
-        except BaseException:
-            service.close()
-            raise
-        self._service = service
-        self.connected.set()
-        self.connected = trio.Event()
-
-    def close(self, reason: str) -> None:
-        """Close the connection. Later calls fail with `reason`."""
-        self._reason = reason
-        if self._service is not None:
-            self._service.close()
-            self._service = None
-
-    async def call(self, function: Callable[[ContainerdService], T]) -> T:
-        """Call containerd in a worker thread.
-
-        Raises:
-            ContentStoreUnavailableError: there is no connection, or it failed.
-        """
-        if self._service is None:
-            raise ContentStoreUnavailableError(self._reason)
-        return await self.run(function, self._service)
-
-    async def run(self, function: Callable[..., T], *args: object) -> T:
-        """Run a blocking function in a worker thread. The number of threads is limited.
-
-        If the calling task is cancelled, it stops waiting at once. The thread keeps running until the
-        function returns or times out.
-
-        Raises:
-            ContentStoreUnavailableError: the disk failed, or the process ran out of file descriptors.
-        """
-        try:
-            return await run_in_thread(function, *args, limiter=self._limiter, abandon_on_cancel=True)
-        except OSError as exc:
-            raise ContentStoreUnavailableError(
-                f"containerd's content cannot be read ({exc})", remedy="check the disk"
-            ) from exc
-
-
-def diagnose_socket(address: Path) -> Explanation | None:
-    """Return the cause and its remedy if containerd's socket rejects a connection, or else None.
-
-    grpc only reports "failed to connect", without the cause.
-    """
-    try:
-        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
-            probe.connect(str(address))
-    except FileNotFoundError:
-        if not is_dir(address.parent):
-            return Explanation(
-                f"{address.parent} does not exist",
-                remedy="start containerd, or in a pod mount that directory",
-            )
-        return Explanation(
-            f"{address} does not exist", remedy="start containerd, or correct --containerd-address"
-        )
-    except PermissionError:
-        remedy = access_remedy(address, unless_root="run as root, or give this user access to the socket")
-        return Explanation(f"permission denied on {address}", remedy=remedy)
-    except ConnectionRefusedError:
-        return Explanation(
-            f"{address} refuses connections",
-            remedy="start containerd, or check its log if it is already starting",
-        )
-    except OSError as exc:
-        return Explanation(f"cannot connect to {address} ({exc})", remedy="check containerd's log")
     return None

@@ -26,8 +26,9 @@ from spegel_gossip.oci.reference import TagName
 from spegel_gossip.stores import metrics
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.copies.hidden import UnwrappingReader
+from spegel_gossip.stores.containerd.link import ContainerdLink
 from spegel_gossip.stores.containerd.puller import ContainerdPuller
-from spegel_gossip.stores.containerd.service import ContainerdLink, pull_sources_in
+from spegel_gossip.stores.containerd.service import pull_sources_in
 from spegel_gossip.stores.containerd.watcher import ContainerdWatcher
 from spegel_gossip.stores.content_root import ContentRoot, WrongBlobSizeError
 from spegel_gossip.stores.ingests import GrowingFile

@@ -25,7 +25,8 @@ import trio.from_thread
 from spegel_gossip.interfaces.content import ContentStoreUnavailableError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores import metrics
-from spegel_gossip.stores.containerd.service import ContainerdLink, ContainerdService
+from spegel_gossip.stores.containerd.link import ContainerdLink
+from spegel_gossip.stores.containerd.service import ContainerdService
 from spegel_gossip.stores.content_root import ContentRoot
 from spegel_gossip.stores.ingests import IngestDirectory
 from spegel_gossip.stores.inventory import digest_of_ref

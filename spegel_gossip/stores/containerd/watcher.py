@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from typing import TypeVar
 
 import structlog
 import trio
@@ -24,15 +25,10 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores import metrics
 from spegel_gossip.stores.containerd.config import CONTENT_PLUGIN, ContainerdConfig
 from spegel_gossip.stores.containerd.copies.hidden import HiddenManifests
+from spegel_gossip.stores.containerd.link import ContainerdLink
 from spegel_gossip.stores.containerd.listing import ContentReader, Listing, list_content
-from spegel_gossip.stores.containerd.service import (
-    ContainerdLink,
-    ContainerdService,
-    ServiceEvent,
-    Subscription,
-    T,
-    diagnose_socket,
-)
+from spegel_gossip.stores.containerd.service import ContainerdService, ServiceEvent, Subscription
+from spegel_gossip.stores.containerd.socket_diagnosis import diagnose_socket
 from spegel_gossip.stores.containerd.verifier import IngestVerifier
 from spegel_gossip.stores.content_root import ContentRoot
 from spegel_gossip.stores.disk_watch import DiskCallbacks, DiskWatch
@@ -43,6 +39,8 @@ from spegel_gossip.util.resources import has_spare_threads, run_in_thread
 from spegel_gossip.util.wakeups import Alarm
 
 log = structlog.get_logger(__name__)
+
+T = TypeVar("T")
 
 MAX_PENDING = 4_096
 """Maximum number of blobs and images queued to be looked up in containerd.

@@ -9,8 +9,8 @@ import trio.testing
 from integration.stores.fake_containerd import FakeContainerd
 from spegel_gossip.interfaces.pulling import PullFailedError, PullProblem
 from spegel_gossip.oci.reference import Reference
+from spegel_gossip.stores.containerd.link import MAX_CALLS, ContainerdLink
 from spegel_gossip.stores.containerd.puller import ContainerdPuller
-from spegel_gossip.stores.containerd.service import MAX_CALLS, ContainerdLink
 
 APP = Reference.parse("registry.example.com/team/app:v1")
 WAIT_TIMEOUT = 30.0

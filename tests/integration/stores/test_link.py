@@ -11,7 +11,8 @@ import pytest
 from lab.rights import needs_root
 from spegel_gossip.interfaces.content import ContentStoreUnavailableError
 from spegel_gossip.stores.containerd.config import ContainerdConfig
-from spegel_gossip.stores.containerd.service import ContainerdLink, diagnose_socket
+from spegel_gossip.stores.containerd.link import ContainerdLink
+from spegel_gossip.stores.containerd.socket_diagnosis import diagnose_socket
 from spegel_gossip.stores.content_root import ContentRoot
 
 NOBODY = 65_534

@@ -35,7 +35,7 @@ import trio
 from spegel_gossip.interfaces.content import ContentStoreError
 from spegel_gossip.stores.containerd.copies import writeback
 from spegel_gossip.stores.containerd.copies.snapshots import SnapshotService, Snapshotter, Usage
-from spegel_gossip.stores.containerd.service import ContainerdLink
+from spegel_gossip.stores.containerd.link import ContainerdLink
 from spegel_gossip.util.resources import run_in_thread
 
 T = TypeVar("T")

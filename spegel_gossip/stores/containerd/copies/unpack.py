@@ -38,7 +38,8 @@ from spegel_gossip.oci.manifest import parse_manifest_untrusted
 from spegel_gossip.stores.containerd.copies import writeback
 from spegel_gossip.stores.containerd.copies.flush import SnapshotFlush, watching_for_errors
 from spegel_gossip.stores.containerd.copies.snapshots import EXTRACTION, SnapshotService, Snapshotter, Usage
-from spegel_gossip.stores.containerd.service import AlreadyExistsError, ContainerdLink
+from spegel_gossip.stores.containerd.link import ContainerdLink
+from spegel_gossip.stores.containerd.service import AlreadyExistsError
 
 T = TypeVar("T")
 
