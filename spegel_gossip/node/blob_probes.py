@@ -8,7 +8,7 @@ from typing import Final
 import trio
 
 from spegel_gossip.endpoint.resolve.resolver import Resolver
-from spegel_gossip.probes.results import Contact, ProbeKind, ProbeResult
+from spegel_gossip.probes.results import NO_RESULT, Contact, ProbeKind, ProbeResult
 from spegel_gossip.probes.sample import SAMPLE_BYTES
 from spegel_gossip.swarm.estimate import PATIENCE
 from spegel_gossip.swarm.pulls import BlobProbe
@@ -30,17 +30,21 @@ async def probe_registry(resolver: Resolver, probe: BlobProbe) -> BlobAccess:
         return BlobAccess(await resolver.blobs.is_served_upstream(probe.digest))
     if probe.is_timed:
         return await _time_registry(resolver, probe)
+    progress = [NO_RESULT]
     with trio.move_on_after(PROBE_TIMEOUT):
-        return _access(await resolver.blobs.probe(probe.digest, ProbeKind.BLOB))
-    return BlobAccess()
+        return _access(await resolver.blobs.probe(probe.digest, ProbeKind.BLOB, progress.append))
+    return _access(progress[-1])
 
 
 async def _time_registry(resolver: Resolver, probe: BlobProbe) -> BlobAccess:
     """Wait for a probe while it makes progress, because a download would have to wait just as long."""
-    started_at, contact = trio.current_time(), Contact.NONE
+    started_at = trio.current_time()
+    contact = Contact.NONE
+    latest = NO_RESULT
 
     def on_progress(so_far: ProbeResult) -> None:
-        nonlocal contact
+        nonlocal contact, latest
+        latest = so_far
         if so_far.contact > contact:
             contact, handshake = so_far.contact, trio.current_time() - started_at
             first_response = PROBE_TIMEOUT + RESPONSE_ROUND_TRIPS * handshake
@@ -50,8 +54,19 @@ async def _time_registry(resolver: Resolver, probe: BlobProbe) -> BlobAccess:
     has_connected = resolver.upstreams.distance(probe.pull.upstream.registry) > 0
     with trio.move_on_after(HANDSHAKE_TIMEOUT if has_connected else PROBE_TIMEOUT) as scope:
         return _access(await resolver.blobs.probe(probe.digest, ProbeKind.SAMPLE, on_progress))
-    return BlobAccess(rate=SAMPLE_BYTES / PATIENCE if contact >= Contact.RESPONDED else math.inf)
+    rate = SAMPLE_BYTES / PATIENCE if contact >= Contact.RESPONDED else math.inf
+    return BlobAccess(_may_serve(latest), rate)
 
 
 def _access(result: ProbeResult | None) -> BlobAccess:
-    return BlobAccess() if result is None else BlobAccess(result.status < 500, result.rate)
+    return BlobAccess() if result is None else BlobAccess(_may_serve(result), result.rate)
+
+
+def _may_serve(result: ProbeResult) -> bool:
+    """Return False after a server error or a rate limit, unless another host has connected and may respond.
+
+    A cache's error must count before the probe ends, because a firewall may drop the packets to the registry.
+    """
+    if any(host.is_pending and host.contact > Contact.NONE for host in result.hosts):
+        return True
+    return result.status < 500 and result.status != 429
