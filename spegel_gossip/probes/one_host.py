@@ -246,7 +246,9 @@ class _Exchange:
         endpoint = self._endpoint
         if self._kind.is_check and self._status and endpoint.is_cache:
             # containerd never requests the API's root, and a cache need not have one below a path.
-            return self._status >= 500 and urlsplit(endpoint.url).path == "/v2"
+            # Such a request may confuse the cache itself, but not a gateway in front of it.
+            has_root = urlsplit(endpoint.url).path == "/v2"
+            return self._status >= (500 if has_root else 502)
         return not endpoint.headers or _is_same_origin(self._url, endpoint.url)
 
     async def _classify(self) -> tuple[ProbeOutcome, str]:

@@ -196,7 +196,7 @@ async def test_a_cache_that_may_have_the_image_spares_the_registry(serve, status
 
 @pytest.mark.parametrize(
     ("path", "status", "goes_on"),
-    [("", 404, False), ("/hub", 404, False), ("/hub", 500, False), ("", 503, True)],
+    [("", 404, False), ("/hub", 404, False), ("/hub", 500, False), ("/hub", 502, True), ("", 500, True)],
 )
 async def test_a_check_does_not_pass_a_cache_that_merely_lacks_an_api_root(
     serve, path, status, goes_on, mock_clock
