@@ -326,7 +326,7 @@ class _Exchange:
         self._deadline.deadline = math.inf
 
     async def _pull(self) -> int:
-        method = "GET" if self._kind is ProbeKind.DOWNLOAD else "HEAD"
+        method = "HEAD" if self._kind is ProbeKind.RESOLVE else "GET"
         root = f"manifests/{self._name.digest or self._name.tag}"
         response = await self._fetch(method, root)
         if self._may_lack_route(response):
@@ -338,7 +338,7 @@ class _Exchange:
             is_text = response.headers.get("content-type", "").lower().startswith("text/plain")
             raise _WebPageError("a notice in plain text" if is_text else "a web page")
         self._digest = response.digest
-        if method == "HEAD":
+        if self._kind is not ProbeKind.DOWNLOAD:
             return response.status
         for _ in range(MAX_DOWNLOADS - 1):
             if response.status != 200 or (path := _next_download(response.body)) is None:

@@ -51,6 +51,9 @@ class ProbeKind(Enum):
     RESOLVE = auto()
     """`HEAD` of the manifest, with an anonymous token if the registry asks for one."""
 
+    MANIFEST = auto()
+    """`GET` of the manifest. If the registry sends the manifest, that counts as a pull."""
+
     DOWNLOAD = auto()
     """`GET` of the manifests and the config, which counts against pull limits. Blobs can fail separately."""
 
@@ -158,6 +161,9 @@ class ProbeResult:
 
     login: LoginIdentity | None = field(default=None, repr=False)
     """The login, if containerd has sent this probe as a test pull. The mirror itself sends none."""
+
+    is_download: bool = False
+    """Whether such a test pull must send a `GET`, because the registry answers a `HEAD`."""
 
     lead_seconds: float = field(default=0.0, compare=False)
     """How long a guest took for the requests of such a test pull, which reports them as one step."""

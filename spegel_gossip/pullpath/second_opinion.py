@@ -170,6 +170,8 @@ class ContainerdOpinion:
         # Other hosts must not get a login, and their 404 would pass for that of a lost route.
         if host.others and host.is_asked_for_content:
             return _Test(alone, alone)
+        if host.failure.is_download:  # The other routes send a `HEAD`.
+            return _Test(alone, alone)
         if alone is Result.UNKNOWN_STATUS:
             return _Test(alone, await pull(Route.FIRST))
         if alone not in {Result.BAD_HANDSHAKE, Result.NOT_REDIRECTED}:

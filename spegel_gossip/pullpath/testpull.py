@@ -183,7 +183,10 @@ class _Pull:
         hides_status = containerd is not None and not containerd.checks_resolving_get
         # With one host, a `HEAD` is enough. It counts as no pull, and can save a second test pull.
         prefers_head = self.host.failure.login or (hides_status and self.host.failure.status >= 500)
-        if prefers_head and not self.host.others:
+        if self.host.failure.is_download:
+            if hides_status:
+                self.end(Result.UNCLEAR)
+        elif prefers_head and not self.host.others:
             self.route = Route.FIRST
         elif hides_status and self.host.is_asked_for_content:
             self.route = Route.FIRST

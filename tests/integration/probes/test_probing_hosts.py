@@ -9,6 +9,7 @@ import trio
 import trio.testing
 
 from integration.net.wire.certificates import Authority
+from lab import images
 from lab.ports import free_port
 from lab.process import WAIT_TIMEOUT
 from spegel_gossip.oci.endpoint import RegistryEndpoint
@@ -162,6 +163,14 @@ async def test_a_check_of_the_token_service_names_no_repository_and_no_login(ser
     assert (await probe(url, kind=ProbeKind.TOKEN)).step is ResolveStep.TOKEN
     assert requests[1].startswith("GET /token?service=a%2Cb ")
     assert "Authorization" not in requests[1]
+
+
+async def test_a_probe_of_a_manifest_downloads_nothing_else(serve, mock_clock):
+    manifest = b"".join(images.image(1).root.chunks()).decode()
+    url, requests = await serve(response(200, body=manifest))
+
+    assert (await probe(url, kind=ProbeKind.MANIFEST)).outcome is ProbeOutcome.FOUND
+    assert [one.split()[:1] for one in requests] == [["GET"]]
 
 
 async def test_a_repetition_sends_only_the_request_that_failed(serve, mock_clock):

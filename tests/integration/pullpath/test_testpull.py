@@ -231,3 +231,16 @@ async def test_a_lost_route_counts_only_if_containerd_gets_the_404_for_the_root(
 
     assert await containerd.test(Route.ALONE, host) is result
     assert containerd.responses[-1].headers["Location"] == f"{REGISTRY.url}/"
+
+
+@pytest.mark.parametrize(
+    ("release", "statuses", "result"),
+    [("2.4.3", [200, 307], Result.SERVER_ERROR), ("2.1.5", [], Result.NOT_REDIRECTED)],
+)
+async def test_a_download_is_tested_with_a_get_if_containerd_reports_its_status(release, statuses, result):
+    login = LoginIdentity("pod", PullLogin("user", "password"))
+    failure = ProbeResult(ProbeOutcome.FAILED, "", Contact.RESPONDED, login=login, is_download=True)
+    containerd = Containerd(STATUS.format("registry.test"), **{"user-agent": f"containerd/v{release}"})
+
+    assert await containerd.test(Route.ALONE, FailedHost(REGISTRY, failure, [], login)) is result
+    assert [one.status for one in containerd.responses] == statuses
