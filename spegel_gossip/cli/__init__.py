@@ -2,7 +2,8 @@
 
 main         the command list, error reporting and exit codes
 run          starts the node; logging and signal handling for all commands
-inspect      queries a running node: `status`, `members`, `ring`, `holders`, `leases`, `purge`
+inspect      queries a running node: `status`, `members`, `ring`, `holders`, `leases`
+purge        makes the cluster forget a tag
 top          shows active transfers, live
 explain      shows where a pull would get each blob
 doctor       diagnoses problems
@@ -22,5 +23,6 @@ layouts      opens layouts and archives; `gc`
 serve        serves a layout as a registry
 demo         runs a cluster on this machine
 settings     reads flags, environment variables and the TOML file
+admin_options finds the admin socket of a running node
 output       tables, JSON and progress bars
 """

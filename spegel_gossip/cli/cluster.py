@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from spegel_gossip.cli.inspect import admin_options
+from spegel_gossip.cli.admin_options import admin_options
 from spegel_gossip.cli.output import (
     INDENT,
     Cell,

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import click
 
+from spegel_gossip.cli.admin_options import admin_options
 from spegel_gossip.cli.explain import SUGGESTION_TIMEOUT
-from spegel_gossip.cli.inspect import admin_options
 from spegel_gossip.cli.output import human_seconds, print_json, print_line, print_table, warn_if_ambiguous
 from spegel_gossip.config.values import named, parse_outage_duration
 from spegel_gossip.diagnostics.admin.client import AdminError, admin_get, admin_post

@@ -16,8 +16,8 @@ from typing import Any
 
 import click
 
+from spegel_gossip.cli.admin_options import SOCKET_FLAGS, key_argument, node_socket
 from spegel_gossip.cli.cluster import print_health
-from spegel_gossip.cli.inspect import SOCKET_FLAGS, key_argument, node_socket
 from spegel_gossip.cli.output import json_option, print_finding, print_json, print_level, print_line
 from spegel_gossip.cli.settings import load_settings, read_settings_file, setting_options
 from spegel_gossip.config import SETTINGS

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from spegel_gossip.cli.inspect import admin_options, key_argument
+from spegel_gossip.cli.admin_options import admin_options, key_argument
 from spegel_gossip.cli.output import human_seconds, print_json, print_line
 from spegel_gossip.diagnostics.admin.client import AdminError, admin_get
 from spegel_gossip.diagnostics.admin.shapes import (

@@ -1,86 +1,41 @@
-"""The commands `status`, `members`, `ring`, `holders`, `leases` and `purge`.
-
-This module also has the options with which other commands find the running node's admin API.
-"""
+"""The commands that show a running node's state: `status`, `members`, `ring`, `holders` and `leases`."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
-from functools import wraps
 from pathlib import Path
 
 import click
 
+from spegel_gossip.cli.admin_options import admin_options, key_argument
 from spegel_gossip.cli.output import (
     Cell,
     human_seconds,
-    json_option,
     print_fields,
     print_finding,
     print_json,
     print_line,
     print_table,
 )
-from spegel_gossip.cli.settings import SettingsFile, load_settings, setting_options
-from spegel_gossip.config import admin_socket_path
-from spegel_gossip.diagnostics.admin.client import AdminError, admin_get, admin_post
+from spegel_gossip.diagnostics.admin.client import AdminError, admin_get
 from spegel_gossip.diagnostics.admin.shapes import (
     HoldersShape,
     LeasesShape,
     MemberShape,
     MembersShape,
-    PurgeShape,
     RingShape,
     StatusShape,
     StoreShape,
 )
 from spegel_gossip.diagnostics.cluster.shapes import CatalogShape
-from spegel_gossip.interfaces.routing import parse_key
-from spegel_gossip.oci.errors import InvalidDigestError, InvalidReferenceError
-from spegel_gossip.oci.reference import without_transport
 from spegel_gossip.util.findings import format_bytes
-
-_Command = Callable[..., None]
-
-SOCKET_FLAGS = ("config", "admin_socket", "state_dir")
-"""The flags that determine the path of the running node's admin socket."""
 
 SHOWN_CLOCK_OFFSET = 5.0
 """`members` reports a peer's clock skew only if it is at least this many seconds."""
 
 _SIZE_ATTEMPTS = 3
 _COLOURS = {"alive": "green", "suspect": "yellow", "dead": "red"}
-
-
-def socket_options(command: _Command) -> _Command:
-    """Add the flags that select the running node's admin socket, and pass its path as `socket`."""
-
-    @setting_options("admin_socket", "state_dir")
-    @wraps(command)
-    def with_socket(**arguments: object) -> None:
-        flags = {name: arguments.pop(name) for name in SOCKET_FLAGS}
-        command(socket=node_socket(flags), **arguments)
-
-    return with_socket
-
-
-def admin_options(command: _Command) -> _Command:
-    """Like `socket_options`, and add `--json`."""
-    return socket_options(json_option(command))
-
-
-def node_socket(flags: Mapping[str, object], file: SettingsFile | None = None) -> Path:
-    values = load_settings(flags, file=file)
-    return admin_socket_path(values["admin_socket"], values["state_dir"])
-
-
-def key_argument(text: str) -> str:
-    """Normalize an image name or digest from the command line, or raise `click.BadParameter`."""
-    try:
-        return str(parse_key(without_transport(text)))
-    except (InvalidDigestError, InvalidReferenceError) as exc:
-        raise click.BadParameter(f"{exc}: give an image such as nginx:1.27, or a digest sha256:...") from exc
 
 
 @click.command("status")
@@ -330,24 +285,3 @@ def _lease_totals(response: LeasesShape) -> dict[str, str]:
         f"{format_bytes(received['partial'])} from peers that were still downloading it",
         "traffic saved": f"{format_bytes(received['saved'])}{share}",
     }
-
-
-@click.command("purge")
-@click.argument("tag", metavar="TAG")
-@admin_options
-def purge(tag: str, as_json: bool, socket: Path) -> None:
-    """Make all mirrors forget which image TAG (a name such as `nginx:1.27`) points to.
-
-    The next pull of TAG asks the registry. Unreachable nodes receive the purge if they return within 24
-    hours. Images are not deleted, and are still served by digest.
-    """
-    response: PurgeShape = admin_post(socket, "/purge", {"tag": key_argument(tag)})
-    if as_json:
-        print_json(response)
-        return
-    print_line(f"{response['tag']} purged: {response['told']} of {response['members']} members acknowledged")
-    if response["told"] < response["members"]:
-        print_line(
-            "the other members receive the purge once they are reachable; "
-            "`spegel-gossip members` shows their states"
-        )

@@ -7,7 +7,7 @@ from typing import BinaryIO
 
 import click
 
-from spegel_gossip.cli.inspect import admin_options
+from spegel_gossip.cli.admin_options import admin_options
 from spegel_gossip.cli.output import print_json, print_line, print_table
 from spegel_gossip.diagnostics.admin.client import admin_get, admin_post
 from spegel_gossip.diagnostics.admin.shapes import KeyringShape

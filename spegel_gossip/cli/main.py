@@ -108,7 +108,7 @@ COMMANDS: Final = {
         "prefetch nginx:1.27 --nodes zone",
     ),
     "purge": ListedCommand(
-        "inspect", "Make the cluster forget which digest a tag points to.", "purge ghcr.io/team/app:latest"
+        "purge", "Make the cluster forget which digest a tag points to.", "purge ghcr.io/team/app:latest"
     ),
     "pull": ListedCommand(
         "pull_push",

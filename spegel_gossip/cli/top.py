@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from spegel_gossip.cli.inspect import socket_options
+from spegel_gossip.cli.admin_options import socket_options
 from spegel_gossip.cli.output import human_seconds, printable, short_digest
 from spegel_gossip.diagnostics.admin.client import AdminError, admin_get
 from spegel_gossip.diagnostics.admin.shapes import ActivityShape, StatusShape, TransferShape
