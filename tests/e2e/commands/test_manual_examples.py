@@ -25,7 +25,9 @@ from lab.process import WAIT_TIMEOUT
 CONTAINERD_VERSIONS = ANY
 
 ROOT = Path(__file__).parents[3]
-PAGES = [page for page in sorted((ROOT / "docs").rglob("*.md")) if page.name != "tutorial.md"]
+PAGES = [
+    page for page in (ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))) if page.name != "tutorial.md"
+]
 
 ZONES = ("zone-a", "zone-a", "zone-b")
 IMAGES = [("api", "v1", 3), ("api", "v2", 3), ("api", "v3", 3), ("web", "v7", 2), ("cron", "v1", 1)]
