@@ -7,16 +7,18 @@ edited directly. With `--check`, prints the difference instead, and exits with 1
 import difflib
 import functools
 import importlib
+import inspect
+import json
 import operator
 import pkgutil
 import re
 import sys
-import typing
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from types import ModuleType
 
 import click
+import json_reference
 import limits
 import yaml
 from chart_values import documented_values
@@ -29,6 +31,7 @@ from spegel_gossip.cli.main import cli
 from spegel_gossip.cli.settings import format_default
 from spegel_gossip.config import SETTINGS, default_of
 from spegel_gossip.diagnostics.status.metrics import FindingsCollector
+from spegel_gossip.endpoint.resolve.decision import _ACTIONS, Origin, RegistryState
 from spegel_gossip.membership.gossip.metrics import GossipCollector, GossipStatus
 from spegel_gossip.swim.config import SwimConfig
 from spegel_gossip.swim.introspection import SwimCounters
@@ -52,18 +55,16 @@ CHART_COMMANDS = {"cleanup node", "cleanup taint", "cleanup wait", "untaint"}
 PROTOCOL_METRICS = (f"{METRIC_PREFIX}swim_", f"{METRIC_PREFIX}wire_")
 """The prefixes of the metrics that the manual lists only by name, because operators rarely need them."""
 
-DOCUMENTS = {
-    "Findings": "`doctor`",
-    "Health": "`doctor --cluster`",
-    "Catalog": "`images`",
-    "Declared": "`pause`, `resume`, `outage start`, `outage stop`",
-    "Keyring": "`keyring`, except `keyring new`",
-    "Outages": "`outage list`",
-    "Activity": "`GET /api/activity.json`",
-    "Images": "`GET /api/images.json`",
-    "Overview": "`GET /api/cluster.json`",
+REGISTRY_STATES = {
+    RegistryState.HAS_IMAGE: "has the name",
+    RegistryState.LACKS_IMAGE: "lacks the name",
+    RegistryState.UNDISCLOSED: "requires a login or is slow, so the mirror cannot look for the name",
+    RegistryState.RATE_LIMITED: "rate-limits a public repository, and the kubelet retries the pull",
+    RegistryState.SUSPECT: "fails the mirror's request in a way that proves no outage",
+    RegistryState.NEVER_REACHED: "has never been reached by any mirror",
+    RegistryState.DOWN: "is down, or you have declared an outage",
 }
-"""Where a JSON document appears, unless it has the name of its command."""
+"""What the registry does in each state."""
 
 
 @functools.cache
@@ -184,28 +185,36 @@ def protocol_metrics() -> str:
     return "\n".join(f"- {name}" for name, _, _ in metric_rows(of_protocols=True))
 
 
-def shapes_in(annotation: object) -> list[type]:
-    if typing.is_typeddict(annotation):
-        return [annotation]
-    return [shape for argument in typing.get_args(annotation) for shape in shapes_in(argument)]
+def json_documents() -> str:
+    documents = json_reference.DOCUMENTS.items()
+    rows = [(quoted(sources), json_reference.type_text(shape)) for shape, sources in documents if sources]
+    return table(("output of", "object"), rows)
 
 
 def json_keys() -> str:
-    """One row for each `TypedDict` named `…Shape` that a command or a route returns."""
-    known = classes().values()
-    shapes = {one: typing.get_type_hints(one) for one in known if typing.is_typeddict(one)}
-    shapes = {one: hints for one, hints in shapes.items() if one.__name__.endswith("Shape")}
-    nested = {inner for hints in shapes.values() for hint in hints.values() for inner in shapes_in(hint)}
-    command_names = {name.split()[0] for name, _ in all_commands()}
+    sections = []
+    for shape in json_reference.shapes():
+        keys = table(("key", "type", "meaning"), json_reference.keys(shape))
+        sections += [f"### {json_reference.title(shape)}", inspect.cleandoc(shape.__doc__), keys]
+    return "\n\n".join(sections)
 
+
+def name_decisions() -> str:
+    origins = [origin for origin in Origin if origin is not Origin.ABSENT]
     rows = []
-    for shape, hints in shapes.items():
-        name = shape.__name__.removesuffix("Shape")
-        if name in DOCUMENTS:
-            rows.append((DOCUMENTS[name], quoted(hints)))
-        elif name.lower() in command_names and shape not in nested:
-            rows.append((f"`{name.lower()}`", quoted(hints)))
-    return table(("output of", "top-level keys"), sorted(rows))
+    for state, actions in _ACTIONS.items():
+        resolvers = ["**cluster**" if actions[origin].is_served else "registry" for origin in origins]
+        rows.append((REGISTRY_STATES[state], *resolvers))
+    return table(("the registry", *(origin.name.lower() for origin in origins)), rows)
+
+
+def python_names() -> str:
+    public: dict[str, set[str]] = {}
+    for record in (ROOT / "tests" / "golden").glob("released-*.json"):
+        for module, names in json.loads(record.read_text())["library"].items():
+            public.setdefault(module, set()).update(names)
+    rows = [(f"`{module}`", quoted(sorted(names))) for module, names in sorted(public.items()) if names]
+    return table(("module", "public names"), rows)
 
 
 def values_file() -> dict:
@@ -247,7 +256,10 @@ TABLES = {
         settings,
         metrics,
         protocol_metrics,
+        json_documents,
         json_keys,
+        name_decisions,
+        python_names,
         chart_values,
         ports,
         limit_table,

@@ -1,7 +1,7 @@
 """The JSON documents of the admin socket.
 
 `--json` prints them unchanged, so they are a public interface: keys are added, never renamed.
-docs/reference/commands.md#json-output lists their top-level keys.
+docs/reference/json.md is generated from these classes, so their docstrings are written for operators.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def finding_shape(finding: Finding) -> FindingShape:
 
 
 class FindingsShape(TypedDict):
-    """The response to `GET /findings`: the results of this node's health checks."""
+    """The results of this node's health checks."""
 
     node: str
     findings: list[FindingShape]
@@ -59,7 +59,7 @@ class FindingsShape(TypedDict):
 
 
 class LogShape(TypedDict):
-    """The response to `GET /log`: the node's recent log output."""
+    """The node's recent log output."""
 
     lines: list[str]
     """Rendered log lines, oldest first."""
@@ -123,7 +123,7 @@ class ConflictShape(TypedDict):
 
 
 class MembersShape(TypedDict):
-    """The response to `GET /members`: this node's membership table."""
+    """This node's membership table."""
 
     cluster: str
     self: str
@@ -145,7 +145,7 @@ class KeyShape(TypedDict):
 
 
 class KeyringShape(TypedDict):
-    """The response to `GET /keyring` and to each keyring command: the cluster keys in use."""
+    """The cluster keys in use."""
 
     file: str
     keys: list[KeyShape]
@@ -180,7 +180,7 @@ class KeyOwnersShape(TypedDict):
 
 
 class RingShape(TypedDict):
-    """The response to `GET /ring`. It includes `key` only if the request names a digest or tag."""
+    """The hash ring. It includes `key` only if the request names a digest or tag."""
 
     epoch: str
     """A hexadecimal hash of the ring, equal on all nodes that see the same members."""
@@ -202,7 +202,7 @@ class HolderShape(TypedDict):
 
 
 class HoldersShape(TypedDict):
-    """The response to `GET /holders`: the nodes that hold a digest or tag."""
+    """The nodes that hold a digest or tag."""
 
     key: str
     """The digest or tag that was looked up."""
@@ -302,7 +302,7 @@ class ArrivedShape(TypedDict):
 
 
 class LeasesShape(TypedDict):
-    """The response to `GET /leases`: the registry fetch leases that this node has granted or holds."""
+    """The registry fetch leases that this node has granted or holds."""
 
     granted: list[LeaseShape]
     fetching: list[str]
@@ -341,14 +341,18 @@ class PrefetchNodeShape(TypedDict):
 
     seconds: float
     problem: str
-    """Why the pull failed, as the lower-case name of a `PullProblem`. Empty if it did not fail."""
+    """Why the pull failed, or empty if it did not fail.
+
+    The values are `unknown_image`, `unauthorised`, `unsupported`, `unavailable`, `filtered`, `busy`,
+    `unreachable`, `stopped`, and `failed` for any other cause.
+    """
 
     detail: str
     """The error, or why a copy was not unpacked."""
 
 
 class PrefetchShape(TypedDict):
-    """The state of a prefetch, as returned by the requests that start, poll and stop it."""
+    """The state of a prefetch."""
 
     id: str
     image: str
@@ -393,7 +397,7 @@ class SavedShape(TypedDict):
 
 
 class ActivityShape(TypedDict):
-    """The response to `GET /activity`: this node's active transfers and traffic totals."""
+    """This node's active transfers and traffic totals."""
 
     moving: list[TransferShape]
     """The active transfers."""
@@ -425,7 +429,7 @@ class ImageShape(TypedDict):
 
 
 class ImagesShape(TypedDict):
-    """The response to `GET /images`: the complete images on this node."""
+    """The complete images on this node."""
 
     images: list[ImageShape]
     """The images, newest first."""
@@ -454,7 +458,7 @@ class StoreShape(TypedDict):
 
 
 class StatusShape(TypedDict):
-    """The response to `GET /status`: a summary of this node's state and health."""
+    """A summary of this node's state and health."""
 
     node: str
     cluster: str
@@ -487,7 +491,7 @@ class StatusShape(TypedDict):
 
 
 class PurgeShape(TypedDict):
-    """The response to `POST /purge`, which makes the cluster forget the digests known for a tag."""
+    """The result of `purge`, which makes the cluster forget the digests known for a tag."""
 
     tag: str
     at: float
@@ -499,7 +503,7 @@ class PurgeShape(TypedDict):
 
 
 class DeclaredShape(TypedDict):
-    """The response to `POST /pause`, `/resume`, `/outages/start` and `/outages/stop`."""
+    """The result of `pause`, `resume`, `outage start` or `outage stop`."""
 
     registry: str
     """The normalised name of the registry, or `registry/path`. Empty for `pause` and `resume`."""
@@ -520,6 +524,8 @@ class DeclaredShape(TypedDict):
 
 
 class OutageShape(TypedDict):
+    """An outage that was declared with `outage start`."""
+
     registry: str
     """The registry, or `registry/path` if the outage covers only the repositories there."""
 
@@ -531,7 +537,7 @@ class OutageShape(TypedDict):
 
 
 class OutagesShape(TypedDict):
-    """The response to `GET /outages`: the declared outages that are in effect."""
+    """The declared outages that are in effect."""
 
     outages: list[OutageShape]
 
@@ -715,7 +721,7 @@ class PullShape(TypedDict):
 
 
 class ExplainShape(TypedDict):
-    """The response to `GET /explain`: where a pull of an image would get each blob, and why."""
+    """Where a pull of an image would get each blob, and why."""
 
     image: str
     node: str

@@ -1,4 +1,7 @@
-"""The JSON types of the cluster-wide reports. Keys are added but never renamed."""
+"""The JSON types of the cluster-wide reports. Keys are added but never renamed.
+
+docs/reference/json.md is generated from these classes, so their docstrings are written for operators.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +62,7 @@ class SpeedShape(TypedDict):
 
 
 class HealthShape(TypedDict):
-    """The response to `GET /cluster/findings`: the merged health check results of all members."""
+    """The merged health check results of all members."""
 
     cluster: str
     node: str
@@ -102,6 +105,8 @@ class HealthShape(TypedDict):
 
 
 class ClusterImageShape(TypedDict):
+    """An image, and its copies in the cluster."""
+
     name: str
     digest: str
     size: int
@@ -128,7 +133,7 @@ class ClusterImageShape(TypedDict):
 
 
 class CatalogShape(TypedDict):
-    """The response to `GET /cluster/images`: the images in the cluster and their numbers of copies."""
+    """The images in the cluster and their numbers of copies."""
 
     images: list[ClusterImageShape]
     total: int
@@ -147,6 +152,8 @@ class CatalogShape(TypedDict):
 
 
 class LinkShape(TypedDict):
+    """One source from which a node downloads an image."""
+
     source: str
     """The node that sent the data. Empty for the registry."""
 
@@ -198,6 +205,8 @@ class TreeNodeShape(TypedDict):
 
 
 class RolloutShape(TypedDict):
+    """The recent pulls of one image."""
+
     image: str
     nodes: int
     """Number of nodes that are pulling the image, have pulled it, or have unpacked it in advance."""
@@ -225,7 +234,7 @@ class RolloutShape(TypedDict):
 
 
 class OverviewShape(TypedDict):
-    """The response to `GET /api/cluster.json`: the cluster's health, traffic and current roll-outs."""
+    """The cluster's health, traffic and current roll-outs."""
 
     health: HealthShape
     upstream: int
