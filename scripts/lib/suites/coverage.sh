@@ -2,7 +2,7 @@
 #
 #   scripts/test coverage                             every area, each with its own tests
 #   scripts/test coverage AREA [PYTEST ARGUMENTS]     one area; arguments replace its selection of tests
-# The areas are address, disk, hosts, login, resolve, swim and wire.
+# The areas are address, copies, disk, hosts, login, resolve, swim and wire.
 # In the report, "12->15" is a jump from line 12 to line 15 that no test makes. A branch that a test takes may still be
 # unchecked, so also break a new condition once, and see a test fail.
 
@@ -13,6 +13,10 @@ select_area() {
     address)
         sources="endpoint/host_port.py net/routes.py"
         tests="integration/endpoint integration/node/test_own_addresses.py"
+        ;;
+    copies)
+        sources="stores/containerd/copies/*.py"
+        tests="unit/stores/test_unpacking.py integration/stores/copies"
         ;;
     disk)
         sources="stores/containerd/disk/*.py"
@@ -64,7 +68,7 @@ trap 'exit 130' INT TERM
 if [ $# -gt 0 ]; then
     measure "$@"
 else
-    for area in address disk hosts login resolve swim wire; do
+    for area in address copies disk hosts login resolve swim wire; do
         measure "$area"
     done
 fi
