@@ -1,11 +1,14 @@
 """Options and marks that every suite shares."""
 
+import atexit
+import faulthandler
 import gc
 import os
 import random
 import signal
 import sys
 import warnings
+from contextlib import contextmanager
 
 import pytest
 import trio
@@ -21,6 +24,11 @@ settings.load_profile("fixed")
 
 PROXY_VARIABLES = {name: value for name, value in os.environ.items() if name.lower().endswith("_proxy")}
 SUITES_THAT_DOWNLOAD = ("tests/guest/", "tests/image/", "tests/kube/")
+
+EXIT_TIMEOUT = 30
+"""Seconds for which a finished run waits for threads. It then prints their stacks, and fails."""
+
+TIMEOUT_SETTINGS = pytest.StashKey()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -92,7 +100,8 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None):
     try:
-        yield
+        with _restarted_timeout(item):
+            yield
     finally:
         leaks = _collect_garbage(item)
     if nextitem is None or nextitem.path != item.path:
@@ -115,6 +124,38 @@ def _collect_garbage(item: pytest.Item) -> list[str]:
     finally:
         sys.unraisablehook = hook
     return errors
+
+
+@pytest.hookimpl(wrapper=True, optionalhook=True)
+def pytest_timeout_set_timer(item: pytest.Item, settings):
+    """Repeat a test's timeout, because the code that cleans up after the first one can hang too."""
+    item.stash[TIMEOUT_SETTINGS] = settings
+    is_set = yield
+    remaining, _ = signal.getitimer(signal.ITIMER_REAL)
+    signal.setitimer(signal.ITIMER_REAL, remaining, settings.timeout)
+    return is_set
+
+
+@contextmanager
+def _restarted_timeout(item: pytest.Item):
+    """pytest-timeout stops its timer when a test fails, which is when a teardown is most likely to hang."""
+    if TIMEOUT_SETTINGS not in item.stash:
+        yield
+        return
+    item.ihook.pytest_timeout_cancel_timer(item=item)
+    item.ihook.pytest_timeout_set_timer(item=item, settings=item.stash[TIMEOUT_SETTINGS])
+    try:
+        yield
+    finally:
+        item.ihook.pytest_timeout_cancel_timer(item=item)
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_unconfigure() -> None:
+    # Python waits for all threads before it calls the exit handlers, and a broken test may have left one.
+    sys.stdout.flush()
+    faulthandler.dump_traceback_later(EXIT_TIMEOUT, exit=True, file=sys.__stderr__)
+    atexit.register(faulthandler.cancel_dump_traceback_later)
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)

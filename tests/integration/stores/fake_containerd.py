@@ -1,8 +1,8 @@
 """A minimal containerd gRPC server, for situations that cannot be provoked in a real one."""
 
-import queue
 import shutil
 import threading
+from collections import deque
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -65,7 +65,8 @@ class FakeContainerd:
         self._ingests = threading.Lock()
         """An ingest is several files. No thread may meet one that another thread is writing or deleting."""
         self._asked = threading.Condition()
-        self._events: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        self._events: deque[Any] = deque()
+        self._events_changed = threading.Condition()
         self._server: Any = None
 
     def start(self) -> None:
@@ -85,7 +86,6 @@ class FakeContainerd:
         self.answers.set()
         self.lists_blobs.set()
         self.sends_images.set()
-        self.end_subscription()
         if self._server is not None:
             self._server.stop(0).wait()
 
@@ -165,14 +165,26 @@ class FakeContainerd:
 
     def tell_raw(self, topic: str, value: bytes) -> None:
         event = AnyMessage(type_url="containerd.events.ImageCreate", value=value)
-        self._events.put(types_pb2.Envelope(namespace="k8s.io", topic=topic, event=event))
+        self._publish(types_pb2.Envelope(namespace="k8s.io", topic=topic, event=event))
 
     def end_subscription(self) -> None:
-        self._events.put(None)
+        self._publish(None)
 
-    def events(self) -> Iterator[Any]:
-        while (event := self._events.get()) is not None:
+    def events(self, call: Any) -> Iterator[Any]:
+        """End with the call. The thread would otherwise take a later subscription's events, or never exit."""
+        call.add_callback(self._publish)
+        while True:
+            with self._events_changed:
+                self._events_changed.wait_for(lambda: self._events or not call.is_active())
+                if not call.is_active() or (event := self._events.popleft()) is None:
+                    return
             yield event
+
+    def _publish(self, *events: Any) -> None:
+        """Wake the subscriptions, even without an event."""
+        with self._events_changed:
+            self._events.extend(events)
+            self._events_changed.notify_all()
 
 
 class _Handlers(
@@ -209,7 +221,7 @@ class _Handlers(
         return Empty()
 
     def Subscribe(self, request: Any, context: Any) -> Iterator[Any]:  # noqa: N802  # gRPC's
-        return self._fake.events()
+        return self._fake.events(context)
 
     def Plugins(self, request: Any, context: Any) -> Any:  # noqa: N802  # gRPC's
         plugin = introspection_pb2.Plugin(exports={"root": self._fake.exported_root})
