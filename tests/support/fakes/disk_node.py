@@ -1,4 +1,4 @@
-"""A node whose disk has 1,000 bytes, for the disk keeper. It uses no file, socket or thread.
+"""A node with a tiny disk, for the disk keeper. It uses no file, socket or thread.
 
 containerd is the simulation's model, behind the real client. Only layers and copies take space.
 """
@@ -40,26 +40,50 @@ LAYER_BYTES = 10
 PULL_BYTES = 40
 """What the mirror expects a pull to write for one layer: the blob, and three times as much unpacked."""
 
+DISK_BYTES = 1000
+
+# Amounts of free space, in bytes.
+PLENTY = 900
+NEAR_FLOOR = 200
+"""Nothing must be deleted yet, but the keeper already tracks the images in use."""
+
 FLOOR = 160
+"""The default of `--min-free-space`, 16 % of the disk."""
+
+FLOOR_WITH_UNUSED_IMAGE = 155
+FLOOR_WITH_IMPORT = 165
+
+ONE_LAYER_SHORT = FLOOR - LAYER_BYTES
+"""The keeper must delete exactly one layer or copy."""
+
+INODES = 100
+INODE_FLOOR = 16
+
 CONTENT_DIRECTORY, OTHER_FILE_SYSTEM = Path("/"), Path("/proc")
 _OCI = "application/vnd.oci.image"
 
 
-def layer(letter):
-    return Digest.of(letter.encode() * LAYER_BYTES)
+def layer(name):
+    return Digest.of(_content_of(name).encode())
+
+
+def _content_of(layer_name):
+    assert len(layer_name) <= LAYER_BYTES
+    return layer_name.ljust(LAYER_BYTES)
 
 
 class Image:
-    """An image with one layer for each letter."""
+    """An image with the named layers, from the lowest up."""
 
     index = None
 
-    def __init__(self, letters, name=None, *, layer_type="tar+gzip"):
-        self.letters, self.name = letters, f"registry.test/{name or letters + ':v1'}"
+    def __init__(self, *layer_names, name=None, layer_type="tar+gzip"):
+        self.layer_names = layer_names
+        self.name = f"registry.test/{name or layer_names[-1] + ':v1'}"
         self.reference = Reference.parse(self.name)
         self.content = {}
         self.config = self._add("config.v1+json", json.dumps({"author": self.name}))
-        self.layers = [self._add(f"layer.v1.{layer_type}", letter * LAYER_BYTES) for letter in letters]
+        self.layers = [self._add(f"layer.v1.{layer_type}", _content_of(one)) for one in layer_names]
         document = {"schemaVersion": 2, "config": self.config, "layers": self.layers}
         self.root = self.manifest = self._add("manifest.v1+json", json.dumps(document))
         self.digest, self.id = Digest.parse(self.root["digest"]), Digest.parse(self.config["digest"])
@@ -154,7 +178,9 @@ class DiskNode:
         self.store = _Store(self.runtime)
         self.copies, self.snapshots = [], None
         self.holders, self.lookups, self.lookup_delay = {}, 0, 0
-        self.free, self.free_inodes, self.free_elsewhere, self.measurements = 900, 100, 900, 0
+        self.free = self.free_elsewhere = PLENTY
+        self.free_inodes = INODES
+        self.measurements = 0
         monkeypatch.setattr(os, "statvfs", self._statvfs)
         monkeypatch.setattr(gauge, "file_system_type", lambda _device: "ext4")
 
@@ -185,9 +211,9 @@ class DiskNode:
 
     @property
     def layers(self):
-        """The letters of the layers whose blobs are on disk."""
+        """The names of the layers whose blobs are on disk."""
         stored = (self.store.content[digest] for digest in self.store.blobs())
-        return "".join(sorted(chr(data[0]) for data in stored if len(data) == LAYER_BYTES))
+        return {data.decode().strip() for data in stored if len(data) == LAYER_BYTES}
 
     @property
     def free(self):
@@ -197,7 +223,7 @@ class DiskNode:
     def free(self, size):
         self._capacity = size + self._stored_bytes()
 
-    async def fill_to(self, free):
+    async def fill_to(self, *, free):
         """Let another program write, and wait for the keeper's next measurement."""
         self.free = free
         await self.review()
@@ -217,8 +243,8 @@ class DiskNode:
         self.store.inventory.set_partial(digest, None)
         self.store.follow()
 
-    async def download(self, letter, *, offset=0):
-        self.store.inventory.set_partial(layer(letter), PartialStatus(offset, LAYER_BYTES))
+    async def download(self, name, *, offset=0):
+        self.store.inventory.set_partial(layer(name), PartialStatus(offset, LAYER_BYTES))
         await self.settle()
 
     def end_pull(self, image):
@@ -235,7 +261,7 @@ class DiskNode:
     async def pull(self, *images):
         for image in images:
             await self.begin_pull(image)
-            for digest in (image.id, *map(layer, image.letters)):
+            for digest in (image.id, *map(layer, image.layer_names)):
                 if digest not in self.store.blobs():
                     await self.space.protect(digest)
             self.end_pull(image)
@@ -269,14 +295,14 @@ class DiskNode:
         self.store.inventory.remove_image(image.reference)
         self.store.follow()
 
-    def add_copy(self, letter, rank=Rank.USED_SPARE, **sizes):
-        self.copies.append(StoredCopy(key=letter, rank=rank, blobs={layer(letter): LAYER_BYTES}, **sizes))
+    def add_copy(self, name, rank=Rank.USED_SPARE, **sizes):
+        self.copies.append(StoredCopy(key=name, rank=rank, blobs={layer(name): LAYER_BYTES}, **sizes))
         self.keeper.manage(self)
         self.keeper.note_change()
 
     @property
     def copy_keys(self):
-        return "".join(one.key for one in self.copies)
+        return {one.key for one in self.copies}
 
     def stored_copies(self):
         return list(self.copies)
@@ -314,4 +340,6 @@ class DiskNode:
     def _statvfs(self, path):
         self.measurements += 1
         free = self.free if path == CONTENT_DIRECTORY else self.free_elsewhere
-        return os.statvfs_result((1, 1, 1000, free, free, 100, self.free_inodes, self.free_inodes, 0, 0))
+        return os.statvfs_result(
+            (1, 1, DISK_BYTES, free, free, INODES, self.free_inodes, self.free_inodes, 0, 0)
+        )

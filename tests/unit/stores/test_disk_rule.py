@@ -1,10 +1,21 @@
-"""Examples of the disk's rule, on a disk of 1,000 bytes. tests/property/test_disk_laws.py has its laws."""
+"""Examples of the disk's rule. tests/property/test_disk_laws.py has its laws."""
 
 from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
+from fakes.disk_node import (
+    DISK_BYTES,
+    FLOOR,
+    FLOOR_WITH_IMPORT,
+    FLOOR_WITH_UNUSED_IMAGE,
+    INODE_FLOOR,
+    INODES,
+    LAYER_BYTES,
+    ONE_LAYER_SHORT,
+    PLENTY,
+)
 from spegel_gossip.config import default_of
 from spegel_gossip.config.values import parse_free_space
 from spegel_gossip.errors import ConfigError
@@ -24,18 +35,18 @@ from spegel_gossip.stores.containerd.disk.rule import (
 from spegel_gossip.stores.containerd.disk.space import DiskSpace, SpaceLimits
 
 DEFAULTS = SpaceLimits(floor=default_of("min_free_space"))
-LAYERS = [KeptLayer(digest=Digest.of(bytes([n])), size=10, pulled_at=n) for n in range(100)]
+LAYERS = [KeptLayer(digest=Digest.of(bytes([n])), size=LAYER_BYTES, pulled_at=n) for n in range(100)]
 
 
 def node(*, free, limits=DEFAULTS, **fields):
-    return DiskState(limits=limits, content=DiskSpace(total=1000, free=free), **fields)
+    return DiskState(limits=limits, content=DiskSpace(total=DISK_BYTES, free=free), **fields)
 
 
-def copy(name, rank, *, size=10, **fields):
+def copy(name, rank, *, size=LAYER_BYTES, **fields):
     return StoredCopy(key=name, rank=rank, **{"blobs": {Digest.of(name.encode()): size}} | fields)
 
 
-def warm(name, *, unpacked=10, inodes=0):
+def warm(name, *, unpacked=LAYER_BYTES, inodes=0):
     layer = Digest.of(name.encode())
     return copy(name, Rank.WARM_IMAGE, snapshots={layer: unpacked}, inodes={layer: inodes})
 
@@ -53,27 +64,32 @@ def test_a_pull_takes_unused_layers_then_copies_and_layers_in_use_last():
         copy("common", Rank.USED_SPARE, dispensability=5),
         copy("rare", Rank.USED_SPARE, dispensability=1),
     ]
-    state = node(free=160, layers=[used, unused], copies=copies[::-1], used_layers={used.digest})
+    state = node(free=FLOOR, layers=[used, unused], copies=copies[::-1], used_layers={used.digest})
 
-    assert deleted(state, pull=500) == [unused, *copies, used]
-    assert deleted(state, pull=20) == [unused, copies[0]]
+    assert deleted(state, pull=DISK_BYTES) == [unused, *copies, used]
+    assert deleted(state, pull=2 * LAYER_BYTES) == [unused, copies[0]]
 
 
 def test_replicated_layers_go_first_and_then_the_oldest():
-    state = node(free=139, layers=LAYERS, node="a", holders={LAYERS[50].digest: ["b"]})
+    replicated = LAYERS[len(LAYERS) // 2]
+    state = node(
+        free=FLOOR - 2 * LAYER_BYTES - 1, layers=LAYERS, node="here", holders={replicated.digest: ["peer"]}
+    )
 
-    assert deleted(state) == [LAYERS[50], LAYERS[0], LAYERS[1]]
+    assert deleted(state) == [replicated, LAYERS[0], LAYERS[1]]
 
 
 def test_two_nodes_under_pressure_delete_different_layers():
+    layers_each = 30
     by_a, by_b = (
         deleted(
-            node(free=160, layers=LAYERS, node=own, holders={one.digest: [peer] for one in LAYERS}), pull=300
+            node(free=FLOOR, layers=LAYERS, node=own, holders={one.digest: [peer] for one in LAYERS}),
+            pull=layers_each * LAYER_BYTES,
         )
         for own, peer in ("ab", "ba")
     )
 
-    assert len({*by_a, *by_b}) == 60
+    assert len({*by_a, *by_b}) == 2 * layers_each
 
 
 def test_a_layer_of_unknown_use_goes_after_every_copy_and_before_those_in_use():
@@ -86,17 +102,26 @@ def test_a_layer_of_unknown_use_goes_after_every_copy_and_before_those_in_use():
     assert deleted(state) == [unused, spare, unknown, used]
 
 
-APPS = {name: Digest.of(name.encode()) for name in "abcdefgh"}
+APPS = {name: Digest.of(name.encode()) for name in ("api", "blog", "chat", "db", "etl", "feed", "git", "hub")}
 """Manifests, from the oldest to the newest."""
 
 
+def layer_of(*apps, size):
+    return apps, size
+
+
 def running(*sizes, lacking):
-    """Return a node whose layers are all in use. Each is given as the letters of its apps, and its size."""
+    """Return a node whose layers are all in use. `lacking` is the number of bytes that it must free."""
     layers = [
-        replace(layer, size=size, pulled_at=ord(max(apps)), manifests=frozenset(map(APPS.get, apps)))
+        replace(
+            layer,
+            size=size,
+            pulled_at=max(map(list(APPS).index, apps)),
+            manifests=frozenset(map(APPS.get, apps)),
+        )
         for layer, (apps, size) in zip(LAYERS, sizes, strict=False)
     ]
-    return node(free=160 - lacking, layers=layers, used_layers={one.digest for one in layers})
+    return node(free=FLOOR - lacking, layers=layers, used_layers={one.digest for one in layers})
 
 
 def lost_apps(state):
@@ -105,35 +130,78 @@ def lost_apps(state):
 
 @pytest.mark.parametrize("are_used", [True, False])
 def test_a_base_that_peers_hold_outlasts_the_apps_on_it(are_used):
-    state = running(("abc", 20), ("a", 5), ("b", 5), ("c", 5), lacking=3)
+    state = running(
+        layer_of("api", "blog", "chat", size=20),
+        layer_of("api", size=5),
+        layer_of("blog", size=5),
+        layer_of("chat", size=5),
+        lacking=3,
+    )
     state = replace(state, holders={LAYERS[0].digest: ["peer"]})
     if not are_used:
         state = replace(state, used_layers=())
 
-    assert lost_apps(state) == {"a"}
+    assert lost_apps(state) == {"api"}
 
 
 @pytest.mark.parametrize(
     ("sizes", "lost"),
     [
-        pytest.param([("a", 2), ("b", 2), ("a", 2), ("b", 2)], "a", id="several layers"),
-        pytest.param([("abc", 20), ("a", 1), ("b", 1), ("c", 5)], "c", id="one app suffices"),
-        pytest.param([("ab", 20), ("a", 1), ("b", 1), ("c", 5)], "c", id="an app without the base"),
-        pytest.param([("ac", 9), ("bd", 20), *((app, 1) for app in "abcd")], "bd", id="two bases"),
+        pytest.param(
+            [
+                layer_of("api", size=2),
+                layer_of("blog", size=2),
+                layer_of("api", size=2),
+                layer_of("blog", size=2),
+            ],
+            {"api"},
+            id="several layers",
+        ),
+        pytest.param(
+            [
+                layer_of("api", "blog", "chat", size=20),
+                layer_of("api", size=1),
+                layer_of("blog", size=1),
+                layer_of("chat", size=5),
+            ],
+            {"chat"},
+            id="one app suffices",
+        ),
+        pytest.param(
+            [
+                layer_of("api", "blog", size=20),
+                layer_of("api", size=1),
+                layer_of("blog", size=1),
+                layer_of("chat", size=5),
+            ],
+            {"chat"},
+            id="an app without the base",
+        ),
+        pytest.param(
+            [
+                layer_of("api", "chat", size=9),
+                layer_of("blog", "db", size=20),
+                *(layer_of(app, size=1) for app in ("api", "blog", "chat", "db")),
+            ],
+            {"blog", "db"},
+            id="two bases",
+        ),
     ],
 )
 def test_few_running_apps_lose_layers(sizes, lost):
-    assert lost_apps(running(*sizes, lacking=4)) == set(lost)
+    assert lost_apps(running(*sizes, lacking=4)) == lost
 
 
 def test_an_app_that_lacks_a_layer_loses_the_rest_before_another_loses_any():
-    state = running(("ab", 20), ("a", 5), ("b", 5), lacking=3)
+    state = running(
+        layer_of("api", "blog", size=20), layer_of("api", size=5), layer_of("blog", size=5), lacking=3
+    )
 
-    assert lost_apps(replace(state, incomplete_images={APPS["b"]})) == {"b"}
+    assert lost_apps(replace(state, incomplete_images={APPS["blog"]})) == {"blog"}
 
 
 def test_two_nodes_with_the_same_apps_give_up_different_ones():
-    state = running(*((app, 1) for app in APPS for _ in range(6)), lacking=6)
+    state = running(*(layer_of(app, size=1) for app in APPS for _ in range(6)), lacking=6)
 
     by_x, by_y = (
         lost_apps(replace(state, node=own, holders={one.digest: [peer] for one in state.layers}))
@@ -145,62 +213,73 @@ def test_two_nodes_with_the_same_apps_give_up_different_ones():
 
 
 def test_a_layer_that_a_spare_also_holds_frees_nothing_by_itself():
-    spare = copy("spare", Rank.USED_SPARE, blobs={LAYERS[0].digest: 10})
+    spare = copy("spare", Rank.USED_SPARE, blobs={LAYERS[0].digest: LAYER_BYTES})
 
-    assert deleted(node(free=155, layers=LAYERS[:1], copies=[spare])) == [LAYERS[0], spare]
+    assert deleted(node(free=ONE_LAYER_SHORT, layers=LAYERS[:1], copies=[spare])) == [LAYERS[0], spare]
 
 
 def test_a_new_spare_displaces_only_what_is_worth_less():
-    recent, old = (copy(name, Rank.UNUSED_SPARE, dispensability=age) for name, age in [("a", 60), ("b", 600)])
-    state = node(free=160, copies=[recent, old, copy("running", Rank.USED_SPARE)])
+    recent, old = (
+        copy(name, Rank.UNUSED_SPARE, dispensability=age) for name, age in [("recent", 60), ("old", 600)]
+    )
+    state = node(free=FLOOR, copies=[recent, old, copy("running", Rank.USED_SPARE)])
 
     assert deleted(state, added=[copy("new", Rank.USED_SPARE)]) == [old]
-    assert choose_deletions(state, added=[copy("large", Rank.USED_SPARE, size=21)]).exceeded
+    assert choose_deletions(state, added=[copy("large", Rank.USED_SPARE, size=2 * LAYER_BYTES + 1)]).exceeded
     assert choose_deletions(state, added=[copy("unused", Rank.UNUSED_SPARE)]).exceeded
 
 
 def test_a_new_copy_never_makes_the_floor_yield():
-    state = node(free=165, has_unused_images=True)
+    state = node(free=FLOOR + LAYER_BYTES // 2, has_unused_images=True)
 
     assert choose_deletions(state, added=[copy("new", Rank.USED_SPARE)]).exceeded == {Limit.CONTENT_DISK}
 
 
 def test_a_full_disk_of_snapshots_costs_only_warm_images():
     copies = [copy("packed", Rank.UNUSED_SPARE), warm("next")]
-    state = node(free=900, snapshots=DiskSpace(total=1000, free=0, device=1), layers=LAYERS, copies=copies)
+    state = node(
+        free=PLENTY, snapshots=DiskSpace(total=DISK_BYTES, free=0, device=1), layers=LAYERS, copies=copies
+    )
 
     assert deleted(state) == copies[1:]
     assert not choose_deletions(state, added=[copy("other", Rank.USED_SPARE)]).exceeded
     assert choose_deletions(state, added=[warm("other")]).exceeded == {Limit.SNAPSHOT_DISK}
 
 
-@pytest.mark.parametrize(("free_inodes", "stays"), [(26, True), (25, False)])
-def test_a_warm_image_leaves_as_many_inodes_above_the_floor_as_it_takes(free_inodes, stays):
-    disk = DiskSpace(total=1000, free=900, inodes=100, free_inodes=free_inodes)
+@pytest.mark.parametrize(("lacking", "stays"), [(0, True), (1, False)])
+def test_a_warm_image_leaves_as_many_inodes_above_the_floor_as_it_takes(lacking, stays):
+    taken = 10
+    disk = DiskSpace(total=DISK_BYTES, free=PLENTY, inodes=INODES, free_inodes=INODE_FLOOR + taken - lacking)
 
-    assert (deleted(node(free=900, snapshots=disk, copies=[warm("next", inodes=10)])) == []) == stays
+    assert (deleted(node(free=PLENTY, snapshots=disk, copies=[warm("next", inodes=taken)])) == []) == stays
 
 
 def test_each_budget_costs_only_its_own_kind():
     spare = copy("spare", Rank.USED_SPARE)
-    state = node(free=900, layers=LAYERS[:2], copies=[spare])
+    state = node(free=PLENTY, layers=LAYERS[:2], copies=[spare])
 
-    layers_over, copies_over = replace(DEFAULTS, layer_budget=19), replace(DEFAULTS, copy_budget=9)
+    layers_over = replace(DEFAULTS, layer_budget=2 * LAYER_BYTES - 1)
+    copies_over = replace(DEFAULTS, copy_budget=LAYER_BYTES - 1)
     assert choose_deletions(replace(state, limits=layers_over)).causes == {LAYERS[0]: Limit.LAYER_BUDGET}
     assert choose_deletions(replace(state, limits=copies_over)).causes == {spare: Limit.COPY_BUDGET}
+
+
+EARLIER_LAYERS = LAYERS[:2]
+EARLIER_BYTES = len(EARLIER_LAYERS) * LAYER_BYTES
+BUDGET = 5 * LAYER_BYTES
 
 
 @pytest.mark.parametrize(
     ("free", "size", "limit"),
     [
-        (170, 30, None),
-        (170, 31, Limit.CONTENT_DISK),
-        (159, 1, Limit.CONTENT_DISK),
-        (900, 51, Limit.LAYER_BUDGET),
+        (FLOOR + LAYER_BYTES, EARLIER_BYTES + LAYER_BYTES, None),
+        (FLOOR + LAYER_BYTES, EARLIER_BYTES + LAYER_BYTES + 1, Limit.CONTENT_DISK),
+        (FLOOR - 1, 1, Limit.CONTENT_DISK),
+        (PLENTY, BUDGET + 1, Limit.LAYER_BUDGET),
     ],
 )
 def test_new_layers_are_kept_if_they_fit_in_place_of_earlier_ones(free, size, limit):
-    state = node(free=free, layers=LAYERS[:2], limits=replace(DEFAULTS, layer_budget=50))
+    state = node(free=free, layers=EARLIER_LAYERS, limits=replace(DEFAULTS, layer_budget=BUDGET))
 
     assert refusing_limit(state, size) is limit
 
@@ -208,12 +287,12 @@ def test_new_layers_are_kept_if_they_fit_in_place_of_earlier_ones(free, size, li
 @pytest.mark.parametrize(
     ("setting", "images", "floor"),
     [
-        (None, {}, 160),
-        (None, {"has_unused_images": True}, 155),
-        (None, {"has_unused_images": True, "has_unpinned_import": True}, 165),
-        ("16%", {"has_unused_images": True}, 160),
-        ("11 %", {"has_unpinned_import": True}, 165),
-        ("37.5%", {"has_unpinned_import": True}, 375),
+        (None, {}, FLOOR),
+        (None, {"has_unused_images": True}, FLOOR_WITH_UNUSED_IMAGE),
+        (None, {"has_unused_images": True, "has_unpinned_import": True}, FLOOR_WITH_IMPORT),
+        ("16%", {"has_unused_images": True}, FLOOR),
+        ("11 %", {"has_unpinned_import": True}, FLOOR_WITH_IMPORT),
+        ("37.5%", {"has_unpinned_import": True}, 0.375 * DISK_BYTES),
         ("300B", {}, 300),
         ("0", {}, 0),
     ],
@@ -240,7 +319,12 @@ def test_an_ambiguous_or_impossible_floor_is_refused(text):
 
 
 def test_snapshots_on_the_content_disk_compete_with_the_layers():
-    state = node(free=140, snapshots=DiskSpace(total=1000, free=140), copies=[warm("a"), warm("b")])
+    one_image_short = FLOOR - 2 * LAYER_BYTES  # a blob and its snapshot
+    state = node(
+        free=one_image_short,
+        snapshots=DiskSpace(total=DISK_BYTES, free=one_image_short),
+        copies=[warm("first"), warm("second")],
+    )
 
     assert deleted(state) == state.copies[:1]
     assert not choose_deletions(state).exceeded
@@ -250,18 +334,23 @@ def test_snapshots_on_the_content_disk_compete_with_the_layers():
 def test_a_blob_that_is_kept_anyway_takes_nothing_from_the_budget_of_the_copies():
     spare = copy("spare", Rank.USED_SPARE, blobs={one.digest: one.size for one in LAYERS[:3]})
 
-    assert copy_bytes(node(free=900, layers=LAYERS[:1], copies=[spare])) == 20
+    assert copy_bytes(node(free=PLENTY, layers=LAYERS[:1], copies=[spare])) == 2 * LAYER_BYTES
 
 
 def test_unused_apps_lose_their_layers_by_age_whatever_their_size():
-    state = running(("a", 2), ("b", 2), ("c", 5), lacking=4)
+    state = running(layer_of("api", size=2), layer_of("blog", size=2), layer_of("chat", size=5), lacking=4)
 
-    assert lost_apps(replace(state, used_layers=())) == {"a", "b"}
+    assert lost_apps(replace(state, used_layers=())) == {"api", "blog"}
 
 
 def test_of_three_nodes_under_pressure_one_keeps_each_layer():
     def lost(own):
         holders = {one.digest: set("abc") - {own} for one in LAYERS}
-        return set(deleted(node(free=160, layers=LAYERS, node=own, holders=holders), pull=500))
+        return set(
+            deleted(
+                node(free=FLOOR, layers=LAYERS, node=own, holders=holders),
+                pull=len(LAYERS) // 2 * LAYER_BYTES,
+            )
+        )
 
     assert not lost("a") & lost("b") & lost("c")

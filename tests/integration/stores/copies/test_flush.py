@@ -3,17 +3,11 @@
 import pytest
 import trio
 
-from integration.stores.copies.apps import (
-    LAYER_BYTES,
-    TOOL,
-    V1,
-)
+from integration.stores.copies.apps import LAYER_BYTES, TOOL, V1
 from integration.stores.copies.node import A_WHILE
 from spegel_gossip.interfaces.content import ContentStoreError
 from spegel_gossip.stores.containerd.copies.flush import IDLE_UNWRITTEN_BYTES
-from spegel_gossip.stores.containerd.copies.unpack import (
-    MAX_UNPACK_WAIT,
-)
+from spegel_gossip.stores.containerd.copies.unpack import MAX_UNPACK_WAIT
 
 MUCH_DATA = 2 * IDLE_UNWRITTEN_BYTES
 

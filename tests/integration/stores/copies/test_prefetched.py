@@ -5,13 +5,7 @@ from functools import partial
 import pytest
 import trio
 
-from integration.stores.copies.apps import (
-    ENCRYPTED,
-    TOOL,
-    V1,
-    V2,
-    WITH_INVALID_CONFIG,
-)
+from integration.stores.copies.apps import ENCRYPTED, TOOL, V1, V2, WITH_INVALID_CONFIG
 from integration.stores.copies.node import MOMENT
 from spegel_gossip.interfaces.content import ContentStoreError
 from spegel_gossip.interfaces.pulling import CopyProgress

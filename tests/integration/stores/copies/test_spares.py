@@ -5,15 +5,7 @@ from dataclasses import replace
 import pytest
 import trio
 
-from integration.stores.copies.apps import (
-    FOR_ARM,
-    LAYER_BYTES,
-    TOOL,
-    V1,
-    V2,
-    WITH_INDEX,
-    layers_among,
-)
+from integration.stores.copies.apps import FOR_ARM, LAYER_BYTES, TOOL, V1, V2, WITH_INDEX, layers_among
 from integration.stores.copies.node import A_WHILE, FLOOR, INODE_FLOOR, MOMENT, wall_clock
 from spegel_gossip.interfaces.content import ContentStoreError
 from spegel_gossip.interfaces.pulling import CopyProgress

@@ -12,80 +12,89 @@ from spegel_gossip.stores.containerd.disk.image_use import (
 )
 from spegel_gossip.stores.containerd.service import ContainerdService
 
-A, B, C = map(Image, "abc")
+UNUSED = Image("unused")
+RUNNING = Image("running")
+PINNED = Image("pinned")
+MOUNTED = Image("mounted")
+IMPORTED = Image("imported")
+APP = Image("app")
 CRI_CALL = ContainerdService.images_in_use
 
 
-def layers(letters):
-    return set(map(layer, letters))
+def layers(*names):
+    return set(map(layer, names))
 
 
 async def test_a_shared_layer_counts_for_its_most_important_image(node):
-    await node.run(running := Image("ab"))
+    await node.run(running := Image("base", "runtime"))
     del node.containerd.images[str(running.id)]
-    await node.pull(unused := Image("bcd"))
-    await node.add_spare(spare := Image("ade"))
-    await node.begin_pull(other_platform := Image("f"))
+    await node.pull(unused := Image("runtime", "unused", "library"))
+    await node.add_spare(spare := Image("base", "library", "spare"))
+    await node.begin_pull(other_platform := Image("foreign"))
     node.containerd.put_image(other_platform.name, other_platform.root)
 
     use = await read_image_use(node.store)
 
-    assert (use.used_layers, set(use.unused_layers), use.spare_layers) == tuple(
-        map(layers, ["ab", "cd", "e"])
-    )
-    assert use.idle_layers == layers("cde")
+    assert use.used_layers == layers("base", "runtime")
+    assert set(use.unused_layers) == layers("unused", "library")
+    assert use.spare_layers == layers("spare")
+    assert use.idle_layers == layers("unused", "library", "spare")
     assert use.manifests == {running.digest, unused.digest, spare.digest}
     assert not use.unpinned_imports
 
 
 async def test_an_import_is_at_risk_until_it_is_pinned_even_while_it_runs(node):
-    for image in A, B, C:
+    for image in UNUSED, RUNNING, PINNED:
         await node.add_import(image)
-    node.runtime.running.append(B)
-    node.runtime.pinned.append(C)
+    node.runtime.running.append(RUNNING)
+    node.runtime.pinned.append(PINNED)
 
-    assert (await read_image_use(node.store)).unpinned_imports == {A.name, B.name}
+    assert (await read_image_use(node.store)).unpinned_imports == {UNUSED.name, RUNNING.name}
 
 
 async def test_without_cri_more_layers_can_be_in_use_but_none_becomes_idle(node):
-    node.runtime.mounted.append(A)
-    await node.pull(A, B)
-    await node.add_import(C)
+    node.runtime.mounted.append(MOUNTED)
+    await node.pull(MOUNTED, RUNNING)
+    await node.add_import(IMPORTED)
     await node.keeper.use.renew()
     node.store.delays[CRI_CALL] = math.inf
-    node.runtime.running.append(B)
-    await node.pull(Image("d"))
+    node.runtime.running.append(RUNNING)
+    await node.pull(Image("later"))
 
     with trio.fail_after(2 * READ_TIMEOUT):
         await node.keeper.use.renew()
 
     use = node.keeper.use.known()
-    assert (use.used_layers, use.idle_layers, use.unpinned_imports) == (layers("ab"), layers("c"), {C.name})
+    assert (use.used_layers, use.idle_layers, use.unpinned_imports) == (
+        layers("mounted", "running"),
+        layers("imported"),
+        {IMPORTED.name},
+    )
 
 
 async def test_the_first_result_is_awaited_longer_and_read_only_once(node):
-    await node.pull(A)
+    await node.pull(APP)
     node.store.delays[CRI_CALL] = 4 * READ_TIMEOUT
     node.keeper.use.known()
     await node.settle()
 
     await node.keeper.use.renew()
 
-    assert (node.keeper.use.known().idle_layers, node.store.calls[CRI_CALL]) == (layers("a"), 1)
+    assert (node.keeper.use.known().idle_layers, node.store.calls[CRI_CALL]) == (layers("app"), 1)
 
 
 async def test_a_later_renewal_does_not_trust_a_read_that_began_before_it(node):
-    await node.pull(A)
+    await node.pull(APP)
     await node.keeper.use.renew()
     node.store.delays[ContainerdService.manifests] = READ_TIMEOUT / 4
     node.keeper.use.expire()
     node.keeper.use.known()
     await node.settle()
-    node.runtime.running.append(A)
+    node.runtime.running.append(APP)
 
     await node.keeper.use.renew()
 
-    assert node.keeper.use.known().used_layers == layers("a")
+    assert node.keeper.use.known().used_layers == layers("app")
 
 
 @pytest.mark.parametrize(("is_running", "lifetime"), [(True, MAX_USE_AGE), (False, READ_RETRY_INTERVAL)])

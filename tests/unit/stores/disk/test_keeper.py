@@ -5,148 +5,178 @@ import math
 import pytest
 import trio
 
-from fakes.disk_node import CONTENT_DIRECTORY, FLOOR, OTHER_FILE_SYSTEM, Image, layer
+from fakes.disk_node import (
+    CONTENT_DIRECTORY,
+    FLOOR,
+    FLOOR_WITH_IMPORT,
+    FLOOR_WITH_UNUSED_IMAGE,
+    LAYER_BYTES,
+    NEAR_FLOOR,
+    ONE_LAYER_SHORT,
+    OTHER_FILE_SYSTEM,
+    PLENTY,
+    Image,
+    layer,
+)
 from spegel_gossip.interfaces.pulling import PULL_TIMEOUT
 from spegel_gossip.stores.containerd.disk.image_use import FIRST_READ_TIMEOUT
-from spegel_gossip.stores.containerd.disk.keeper import REFRESH_INTERVAL
+from spegel_gossip.stores.containerd.disk.keeper import (
+    FAST_REVIEW_INTERVAL,
+    LOOKUP_TIMEOUT,
+    REFRESH_INTERVAL,
+    REVIEW_INTERVAL,
+)
 from spegel_gossip.stores.containerd.disk.rule import Limit, Rank
 from spegel_gossip.stores.containerd.service import ContainerdService
 
-A, B, C = map(Image, "abc")
+RUNNING = Image("running")
+UNUSED = Image("unused")
+OLDER = Image("older")
+NEWER = Image("newer")
+UNIQUE = Image("unique")
+REPLICATED = Image("replicated")
+COMPLETE = Image("complete")
+ARRIVING = Image("arriving")
+NEWEST = Image("newest")
+APP = Image("app")
+OTHER = Image("other")
 
 
 async def test_growing_data_costs_unused_layers_then_copies_and_then_layers_in_use(node):
-    await node.run(A)
-    await node.pull(B)
-    node.add_copy("s")
+    await node.run(RUNNING)
+    await node.pull(UNUSED)
+    node.add_copy("spare")
 
     left = []
-    for free in FLOOR, 150, 150, 150:
-        await node.fill_to(free)
-        left.append(node.layers + node.copy_keys)
+    for free in FLOOR, ONE_LAYER_SHORT, ONE_LAYER_SHORT, ONE_LAYER_SHORT:
+        await node.fill_to(free=free)
+        left.append(node.layers | node.copy_keys)
 
-    assert left == ["abs", "as", "a", ""]
+    assert left == [{"running", "unused", "spare"}, {"running", "spare"}, {"running"}, set()]
     assert {digest: limit for digest, (_, limit) in node.keeper.losses.items()} == {
-        layer("a"): Limit.CONTENT_DISK
+        layer("running"): Limit.CONTENT_DISK
     }
 
 
-@pytest.mark.parametrize(("other", "floor"), [(None, FLOOR), ("add_unseen", 155), ("add_import", 165)])
+@pytest.mark.parametrize(
+    ("other", "floor"),
+    [(None, FLOOR), ("add_unseen", FLOOR_WITH_UNUSED_IMAGE), ("add_import", FLOOR_WITH_IMPORT)],
+)
 async def test_the_floor_follows_the_images_that_the_kubelet_could_remove(node, other, floor):
-    await node.run(A)
-    await node.fill_to(200)
+    await node.run(RUNNING)
+    await node.fill_to(free=NEAR_FLOOR)
     if other:
-        await getattr(node, other)(B)
+        await getattr(node, other)(UNUSED)
 
-    await node.fill_to(floor)
-    assert "a" in node.layers
-    await node.fill_to(floor - 1)
-    assert "a" not in node.layers
+    await node.fill_to(free=floor)
+    assert "running" in node.layers
+    await node.fill_to(free=floor - 1)
+    assert "running" not in node.layers
 
 
 async def test_the_floor_is_not_lowered_for_copies_alone(node):
-    await node.add_unseen(A)
-    node.add_copy("s")
+    await node.add_unseen(UNUSED)
+    node.add_copy("spare")
 
-    await node.fill_to(FLOOR - 1)
+    await node.fill_to(free=FLOOR - 1)
 
-    assert node.copy_keys == ""
+    assert node.copy_keys == set()
 
 
 @pytest.mark.parametrize("use", ["running", "mounted", "pinned"])
 async def test_an_image_that_has_just_come_into_use_keeps_its_layers(node, use):
-    await node.pull(A, B)
-    await node.fill_to(200)
-    getattr(node.runtime, use).append(A)
+    await node.pull(OLDER, NEWER)
+    await node.fill_to(free=NEAR_FLOOR)
+    getattr(node.runtime, use).append(OLDER)
 
-    await node.fill_to(150)
+    await node.fill_to(free=ONE_LAYER_SHORT)
 
-    assert node.layers == "a"
+    assert node.layers == {"older"}
 
 
 async def test_space_is_freed_while_cri_hangs_and_running_images_go_last(node):
     node.store.delays[ContainerdService.images_in_use] = math.inf
-    await node.run(A)
-    await node.pull(B)
+    await node.run(RUNNING)
+    await node.pull(UNUSED)
 
-    await node.fill_to(150)
+    await node.fill_to(free=ONE_LAYER_SHORT)
     await trio.sleep(FIRST_READ_TIMEOUT)
 
-    assert node.layers == "a"
+    assert node.layers == {"running"}
 
 
-@pytest.mark.parametrize(("lookup_delay", "left"), [(0, "a"), (math.inf, "b")])
+@pytest.mark.parametrize(("lookup_delay", "left"), [(0, {"unique"}), (math.inf, {"replicated"})])
 @pytest.mark.parametrize("is_sudden", [False, True])
 async def test_a_layer_that_a_peer_holds_goes_first_if_the_lookup_ends_in_time(
     node, is_sudden, lookup_delay, left
 ):
-    node.holders, node.lookup_delay = {layer("b"): ["peer"]}, lookup_delay
-    await node.pull(A, B)
-    node.add_copy("s")
+    node.holders, node.lookup_delay = {layer("replicated"): ["peer"]}, lookup_delay
+    await node.pull(UNIQUE, REPLICATED)
+    node.add_copy("spare")
     if not is_sudden:
-        await node.fill_to(200)
+        await node.fill_to(free=NEAR_FLOOR)
 
-    await node.fill_to(150)
+    await node.fill_to(free=ONE_LAYER_SHORT)
     await node.review()
 
-    assert (node.layers, node.copy_keys) == (left, "s")
+    assert (node.layers, node.copy_keys) == (left, {"spare"})
 
 
 async def test_a_replaced_release_goes_before_an_older_image_that_is_still_the_latest(node):
-    await node.pull(A, Image("b", "app:v1"), Image("c", "app:v2"))
+    await node.pull(OLDER, Image("replaced", name="app:v1"), Image("latest", name="app:v2"))
 
-    await node.fill_to(150)
+    await node.fill_to(free=ONE_LAYER_SHORT)
 
-    assert node.layers == "ac"
+    assert node.layers == {"older", "latest"}
 
 
 async def test_an_image_that_has_lost_a_layer_loses_the_rest_first(node):
-    await node.run(A, Image("bc"))
-    await node.labels.release([layer("c")])
+    await node.run(COMPLETE, Image("remaining", "lost"))
+    await node.labels.release([layer("lost")])
 
-    await node.fill_to(150)
+    await node.fill_to(free=ONE_LAYER_SHORT)
 
-    assert node.layers == "a"
+    assert node.layers == {"complete"}
 
 
 @pytest.mark.parametrize("pull", ["runs", "has ended", "has timed out"])
 async def test_the_layers_of_a_pull_count_as_used_only_while_it_runs(node, clock, pull):
-    await node.run(A)
-    await node.begin_pull(B)
-    await node.space.protect(layer("b"))
-    node.commit(B, layer("b"))
+    await node.run(RUNNING)
+    await node.begin_pull(ARRIVING)
+    await node.space.protect(layer("arriving"))
+    node.commit(ARRIVING, layer("arriving"))
     if pull == "has ended":
-        node.end_pull(B)
+        node.end_pull(ARRIVING)
     elif pull == "has timed out":
         clock.jump(PULL_TIMEOUT + 1)
 
-    await node.fill_to(150)
+    await node.fill_to(free=ONE_LAYER_SHORT)
     if pull != "has ended":
-        node.end_pull(B)
+        node.end_pull(ARRIVING)
 
-    assert ("b" in node.layers) == (pull == "runs")
+    assert ("arriving" in node.layers) == (pull == "runs")
 
 
 async def test_the_layers_of_a_failed_pull_do_not_count_as_used(node):
-    await node.run(A)
-    await node.pull(B)
-    await node.begin_pull(failed := Image("bc"))
-    await node.space.protect(layer("c"))
+    await node.run(RUNNING)
+    await node.pull(UNUSED)
+    await node.begin_pull(failed := Image("unused", "failed"))
+    await node.space.protect(layer("failed"))
     node.drop_lease(failed)
 
-    await node.fill_to(150)
+    await node.fill_to(free=ONE_LAYER_SHORT)
 
-    assert node.layers == "a"
+    assert node.layers == {"running"}
 
 
 async def test_the_budgets_hold_on_a_disk_with_plenty_of_space(node):
-    await node.start(layer_budget=20, copy_budget=10)
-    node.add_copy("s", Rank.UNUSED_SPARE)
-    node.add_copy("t")
+    await node.start(layer_budget=2 * LAYER_BYTES, copy_budget=LAYER_BYTES)
+    node.add_copy("unneeded", Rank.UNUSED_SPARE)
+    node.add_copy("needed")
 
-    await node.run(A, B, C)
+    await node.run(OLDER, NEWER, NEWEST)
 
-    assert (node.layers, node.copy_keys) == ("bc", "t")
+    assert (node.layers, node.copy_keys) == ({"newer", "newest"}, {"needed"})
 
 
 @pytest.mark.parametrize(
@@ -154,52 +184,62 @@ async def test_the_budgets_hold_on_a_disk_with_plenty_of_space(node):
 )
 async def test_a_shortage_among_the_snapshots_costs_only_warm_images(node, snapshots, resource):
     node.snapshots = snapshots
-    node.add_copy("s", Rank.UNUSED_SPARE)
-    node.add_copy("w", Rank.WARM_IMAGE, snapshots={layer("w"): 30}, inodes={layer("w"): 5})
-    await node.pull(A)
+    node.add_copy("spare", Rank.UNUSED_SPARE)
+    node.add_copy(
+        "warm", Rank.WARM_IMAGE, snapshots={layer("warm"): 3 * LAYER_BYTES}, inodes={layer("warm"): 1}
+    )
+    await node.pull(APP)
     await node.keeper.use.renew()
 
-    setattr(node, resource, 10)
+    setattr(node, resource, 0)
     await node.review()
 
-    assert (node.layers, node.copy_keys) == ("a", "s")
+    assert (node.layers, node.copy_keys) == ({"app"}, {"spare"})
     assert (node.lookups, node.runtime.collections) == (0, 0)
 
 
-@pytest.mark.parametrize(("free", "doomed"), [(FLOOR, ""), (150, ""), (140, "s"), (130, "st")])
+@pytest.mark.parametrize(
+    ("free", "doomed"),
+    [
+        (FLOOR, set()),
+        (ONE_LAYER_SHORT, set()),
+        (FLOOR - 2 * LAYER_BYTES, {"unfinished"}),
+        (FLOOR - 3 * LAYER_BYTES, {"unfinished", "finished"}),
+    ],
+)
 async def test_an_unfinished_copy_can_ask_whether_it_must_go(node, free, doomed):
-    await node.pull(A)
+    await node.pull(APP)
     await node.keeper.use.renew()
-    node.add_copy("s", Rank.UNFINISHED_COPY)
-    node.add_copy("t")
+    node.add_copy("unfinished", Rank.UNFINISHED_COPY)
+    node.add_copy("finished")
 
     node.free = free
 
-    assert "".join(key for key in "st" if node.keeper.must_go(key, node.keeper.measure())) == doomed
+    assert {key for key in node.copy_keys if node.keeper.must_go(key, node.keeper.measure())} == doomed
 
 
 async def test_a_deletion_waits_until_containerd_is_back_and_its_content_is_listed(node):
-    await node.run(A)
+    await node.run(APP)
     node.containerd.is_running = False
     node.store.set_listed(False)
-    await node.fill_to(150)
+    await node.fill_to(free=ONE_LAYER_SHORT)
 
     node.containerd.is_running = True
     await node.review()
-    assert node.layers == "a"
+    assert node.layers == {"app"}
 
     node.store.set_listed(True)
     await node.review()
-    assert node.layers == ""
+    assert node.layers == set()
 
 
 async def test_a_disk_that_cannot_be_measured_loses_nothing_and_gets_nothing_new(node):
-    await node.pull(A)
+    await node.pull(APP)
     node.store.directory = None
 
-    await node.pull(B)
+    await node.pull(OTHER)
 
-    assert node.layers == "a"
+    assert node.layers == {"app"}
 
 
 @pytest.mark.parametrize("disk", ["free", "free_elsewhere"])
@@ -208,7 +248,7 @@ async def test_the_keeper_remembers_for_a_while_that_the_kubelet_could_collect(n
     node.keeper.manage(node)
 
     answers = []
-    for free, seconds in (FLOOR, 0), (FLOOR - 1, 0), (900, 0), (900, REFRESH_INTERVAL):
+    for free, seconds in (FLOOR, 0), (FLOOR - 1, 0), (PLENTY, 0), (PLENTY, REFRESH_INTERVAL):
         setattr(node, disk, free)
         node.keeper.measure()
         clock.jump(seconds)
@@ -217,23 +257,30 @@ async def test_the_keeper_remembers_for_a_while_that_the_kubelet_could_collect(n
     assert answers == [False, True, True, False]
 
 
-@pytest.mark.parametrize(("images", "free", "per_second"), [([], 200, 0), ([A], 900, 1), ([A], 200, 10)])
+@pytest.mark.parametrize(
+    ("images", "free", "per_second"),
+    [
+        ([], NEAR_FLOOR, 0),
+        ([APP], PLENTY, 1 / REVIEW_INTERVAL),
+        ([APP], NEAR_FLOOR, 1 / FAST_REVIEW_INTERVAL),
+    ],
+)
 async def test_an_idle_keeper_makes_no_call_and_measures_often_only_near_the_floor(
     node, images, free, per_second
 ):
     await node.run(*images)
-    await node.fill_to(free)
+    await node.fill_to(free=free)
     node.measurements = 0
     node.store.calls.clear()
 
-    await node.download("z", offset=5)
+    await node.download("unrelated", offset=LAYER_BYTES // 2)
     await trio.sleep(2)
 
     assert (node.measurements, node.store.calls) == (2 * per_second, {})
 
 
 async def test_a_pull_with_plenty_of_space_costs_no_list_of_containers_and_no_lookup(node):
-    await node.run(A, B)
+    await node.run(APP, OTHER)
 
     assert (node.store.calls[ContainerdService.images_in_use], node.lookups) == (0, 0)
 
@@ -242,15 +289,15 @@ async def test_a_pull_costs_no_call_where_the_mirror_stores_nothing(node):
     await node.start(may_discard=False)
     node.store.calls.clear()
 
-    await node.pull(A)
+    await node.pull(APP)
 
     assert node.store.calls == {}
 
 
 async def test_labels_that_change_without_an_event_are_noticed(node, clock):
-    await node.pull(A)
+    await node.pull(APP)
     node.containerd.discards_layers = False
-    node.containerd.label_manifest(A)
+    node.containerd.label_manifest(APP)
 
     clock.jump(REFRESH_INTERVAL)
     await node.review()
@@ -260,35 +307,36 @@ async def test_labels_that_change_without_an_event_are_noticed(node, clock):
 
 async def test_copies_are_watched_where_no_layer_is_kept(node):
     await node.start(may_discard=False)
-    node.add_copy("s")
+    node.add_copy("spare")
     await node.review()
 
-    await node.fill_to(150)
+    await node.fill_to(free=ONE_LAYER_SHORT)
 
-    assert node.copy_keys == ""
+    assert node.copy_keys == set()
 
 
 async def test_the_first_layer_is_watched_although_it_arrives_long_after_its_label(node):
-    await node.begin_pull(A)
-    await node.space.protect(layer("a"))
+    await node.begin_pull(APP)
+    await node.space.protect(layer("app"))
     await node.review()
-    node.end_pull(A)
+    node.end_pull(APP)
 
-    await node.fill_to(150)
+    await node.fill_to(free=ONE_LAYER_SHORT)
 
-    assert node.layers == ""
+    assert node.layers == set()
 
 
 @pytest.mark.parametrize("is_use_known", [True, False])
 async def test_slow_peers_and_a_slow_containerd_are_awaited_together(node, is_use_known):
-    await node.pull(A)
+    await node.pull(APP)
     await node.start()
-    node.add_copy("s")
+    node.add_copy("spare")
     if is_use_known:
         await node.keeper.use.renew()
-    node.lookup_delay = node.store.delays[ContainerdService.images_in_use] = 0.3
+    delay = 0.6 * LOOKUP_TIMEOUT
+    node.lookup_delay = node.store.delays[ContainerdService.images_in_use] = delay
 
-    with trio.fail_after(0.4):
-        await node.keeper.make_room(pull=node.free - 150)
+    with trio.fail_after(1.5 * delay):
+        await node.keeper.make_room(pull=node.free - ONE_LAYER_SHORT)
 
-    assert (node.layers, node.lookups) == ("", 1)
+    assert (node.layers, node.lookups) == (set(), 1)
