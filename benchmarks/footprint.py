@@ -145,7 +145,7 @@ def _wait_settled(nodes: Sequence[LoopbackMirror], count: int) -> int:
 
 
 def _metrics(node: LoopbackMirror) -> Counter[str]:
-    """Return each metric's total, or nothing if the mirror is not ready. The JSON API would load Quart."""
+    """Return each metric's total, or nothing before readiness. The JSON API would start Hypercorn."""
     totals: Counter[str] = Counter()
     with suppress(OSError):
         get(node.status, "/readyz")

@@ -90,8 +90,8 @@ def import_node() -> Callable[[NodeConfig, Sequence[str]], Awaitable[None]]:
     """Import everything that a node needs with the default settings, and return `run_node`."""
     # Imports create many objects and little garbage, so collections would only delay the start.
     gc.disable()
-    # httpcore would load these for HTTP/2 and asyncio. Registry probes use HTTP/1.1 on trio.
-    with hidden_modules("h2", "anyio"):
+    # httpcore would load this for asyncio, but registry probes run on trio.
+    with hidden_modules("anyio"):
         from spegel_gossip.node import run_node
 
     gc.freeze()

@@ -5,7 +5,8 @@ registry port. To *decline* a request is to leave it to the registry.
 
 In the order in which a request passes through:
 
-server      receives requests, and sends the responses
+server      passes requests to the application, and sends its responses
+app         the Quart application: every route, and the error handlers
 mirror      takes a request through test pulls, logins and the pause, and declines a miss
 logins      asks containerd for the pull secret, under the policy `login`
 host_port   in a pod, refuses clients outside the node
@@ -24,6 +25,7 @@ responses   the response types, and the HTTP status of each exception
 
 Beside that path:
 
+service     the interface that `mirror` and `standalone` offer to the application
 rules       the endpoint's settings and image filters
 pause       which requests a paused mirror still serves
 standalone  takes the mirror's place for `serve`, which has no cluster

@@ -27,9 +27,7 @@ tools.
 """
 
 # A repository name cannot contain a colon, so an underscore may separate the port.
-_LOCATION: Final = re.compile(
-    r"/v2/(?P<host>[a-z0-9.-]+)(?:[_:](?P<port>[0-9]+))?(?P<rest>/.+/(?:manifests|blobs)/[^/]+)"
-)
+_LOCATION: Final = re.compile(r"(?P<host>[a-z0-9.-]+)(?:[_:](?P<port>[0-9]+))?/(?P<repository>.+)")
 
 
 class Client(Enum):
@@ -121,12 +119,12 @@ def identify(user_agent: str) -> Client:
     return Client.STICKY_NO_RETRY if user_agent.lower().startswith("skopeo/") else Client.STICKY
 
 
-def split_location(path: str) -> tuple[str, str | None]:
-    """Split `/v2/REGISTRY/NAME/...` into `/v2/NAME/...` and REGISTRY. Other paths give `(path, None)`."""
-    match = _LOCATION.fullmatch(path)
+def split_location(name: str) -> tuple[str | None, str]:
+    """Split `REGISTRY/REPOSITORY` into its two parts. Any other name gives `(None, name)`."""
+    match = _LOCATION.fullmatch(name)
     if match is None or not ("." in match["host"] or match["host"] == "localhost"):
-        return path, None
-    return f"/v2{match['rest']}", ":".join(filter(None, match.group("host", "port")))
+        return None, name
+    return ":".join(filter(None, match.group("host", "port"))), match["repository"]
 
 
 def is_lazy_probe(range_header: str | None, user_agent: str) -> bool:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import re
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Final
 from urllib.parse import parse_qsl, urlencode
@@ -20,7 +20,6 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from spegel_gossip.endpoint.responses import Kind, RegistryResponse, ResponseOutcome
 from spegel_gossip.interfaces.pulling import PullLogin
-from spegel_gossip.net.http.connection import Exchange
 from spegel_gossip.net.http.head import Request
 from spegel_gossip.oci.media_type import MANIFESTS
 from spegel_gossip.oci.reference import Reference, repository_of
@@ -66,14 +65,10 @@ class Logins:
         headers = {"WWW-Authenticate": f'Bearer realm="http://{host}{TOKEN_PATH}?{query}",service="mirror"'}
         return RegistryResponse(Kind.OTHER, 401, headers, b"", ResponseOutcome.LOCAL)
 
-    async def issue_token(self, exchange: Exchange) -> None:
-        """Respond to a token request. containerd posts a login as a form, and without one sends a `GET`."""
-        query = exchange.request.query()
-        token = NO_LOGIN.key
-        if exchange.request.method == "POST":
-            token = self._token_for(query.get("registry", ""), await exchange.read_body(MAX_FORM_BYTES))
-        body = json.dumps({"access_token": f"spegel-gossip.{token}.{int(query.get('replaces') == '1')}"})
-        await exchange.respond(200, {"Content-Type": "application/json"}, body.encode())
+    def issue_token(self, query: Mapping[str, str], form: bytes | None) -> str:
+        """Return the token for the login in `form`. `query` is that of the challenge's realm."""
+        token = NO_LOGIN.key if form is None else self._token_for(query.get("registry", ""), form)
+        return f"spegel-gossip.{token}.{int(query.get('replaces') == '1')}"
 
     @staticmethod
     def take_token(request: Request) -> tuple[Request, str | None]:

@@ -18,7 +18,7 @@ from spegel_gossip.endpoint.clients import Client
 from spegel_gossip.endpoint.reasons import DeclineReason
 from spegel_gossip.endpoint.responses import DeferredToRegistryError
 from spegel_gossip.oci.reference import TagName
-from spegel_gossip.oci.request import ApiRequest, BlobRequest, DistributionRequest, ManifestRequest
+from spegel_gossip.oci.request import BlobRequest, ManifestRequest
 from spegel_gossip.util.bounded import BoundedTable
 
 MAX_RUNNING_PULLS: Final = 1_024
@@ -46,9 +46,9 @@ class PauseGate:
         self._pulls: BoundedTable[tuple[str, str], _Pull] = BoundedTable(MAX_RUNNING_PULLS)
         """The pulls whose name the mirror resolved, by registry and repository."""
 
-    def admit(self, request: DistributionRequest, client: Client, *, is_head: bool) -> None:
+    def admit(self, request: ManifestRequest | BlobRequest, client: Client, *, is_head: bool) -> None:
         """Raise `DeferredToRegistryError` if the pause applies to a request."""
-        if isinstance(request, ApiRequest) or not self._is_paused():
+        if not self._is_paused():
             return
         if client.is_sticky and isinstance(request, BlobRequest):
             return  # Such a client asks only the host that served its manifest.
@@ -60,7 +60,7 @@ class PauseGate:
         if is_first or client is Client.OTHER or key not in self._pulls:
             raise DeferredToRegistryError(DeclineReason.PAUSED, "until `spegel-gossip resume`")
 
-    def served(self, request: DistributionRequest, client: Client, *, is_head: bool) -> None:
+    def served(self, request: ManifestRequest | BlobRequest, client: Client, *, is_head: bool) -> None:
         """Record that the mirror has the content for a request."""
         if not isinstance(request, ManifestRequest) or client is Client.OTHER:
             return
@@ -71,10 +71,10 @@ class PauseGate:
             pull.active_at = now
 
     @contextmanager
-    def serving(self, request: DistributionRequest) -> Iterator[None]:
+    def serving(self, request: ManifestRequest | BlobRequest) -> Iterator[None]:
         """Keep the request's pull alive while the response is prepared or sent."""
-        key = None if isinstance(request, ApiRequest) else (request.registry, request.repository)
-        if key is None or (pull := self._pulls.get(key)) is None or pull.is_idle_for(IDLE_TIMEOUT):
+        pull = self._pulls.get((request.registry, request.repository))
+        if pull is None or pull.is_idle_for(IDLE_TIMEOUT):
             yield
             return
         pull.open_requests += 1

@@ -31,6 +31,7 @@ from spegel_gossip.oci.errors import (
 )
 from spegel_gossip.oci.range import ByteRange, unsatisfied_content_range
 from spegel_gossip.oci.reference import Reference, TagName
+from spegel_gossip.oci.request import BlobRequest, ManifestRequest
 
 SOURCE_HEADER = "Spegel-Gossip-Source"
 """The header that names the content's source: `local`, a peer's name, or `peer` if the name is unknown."""
@@ -48,6 +49,12 @@ class Kind(Enum):
     MANIFEST = "manifest"
     BLOB = "blob"
     OTHER = "other"
+
+    @classmethod
+    def of(cls, parsed: ManifestRequest | BlobRequest | None) -> Kind:
+        if parsed is None:
+            return cls.OTHER
+        return cls.MANIFEST if isinstance(parsed, ManifestRequest) else cls.BLOB
 
 
 class ResponseOutcome(Enum):

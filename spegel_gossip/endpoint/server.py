@@ -1,71 +1,31 @@
-"""The HTTP server of a mirror or a standalone registry. It sends their responses, and counts them."""
+"""The HTTP server of a mirror or a standalone registry. It sends the responses of `app.py`."""
 
 from __future__ import annotations
 
 import socket
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from contextlib import ExitStack
-from typing import Protocol
 
 import structlog
 import trio
 
 from spegel_gossip.endpoint import metrics
-from spegel_gossip.endpoint.clients import (
-    Client,
-    identify,
-    user_agent_of,
-)
-from spegel_gossip.endpoint.responses import (
-    BlobBody,
-    Kind,
-    MethodNotAllowedError,
-    RegistryResponse,
-    ResponseOutcome,
-    error_response,
-)
+from spegel_gossip.endpoint.app import READ_METHODS, OciResponse, create_app
+from spegel_gossip.endpoint.clients import Client, identify, user_agent_of
+from spegel_gossip.endpoint.responses import BlobBody, RegistryResponse, ResponseOutcome
+from spegel_gossip.endpoint.service import RegistryService
 from spegel_gossip.ledger.downloads import Relay
 from spegel_gossip.ledger.pulls import Ledger
 from spegel_gossip.net.http.connection import Exchange
-from spegel_gossip.net.http.head import Request
-from spegel_gossip.net.http.probes import PROBE_PATHS, respond_to_probe
+from spegel_gossip.net.http.quart import send_response
 from spegel_gossip.net.http.server import Admits, HttpServer
 from spegel_gossip.net.splice.delivery import EndReason
 from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.range import ByteRange
-from spegel_gossip.oci.request import (
-    ApiRequest,
-    BlobRequest,
-    DistributionRequest,
-    ManifestRequest,
-)
 from spegel_gossip.util.health import HealthCheck
 
 log = structlog.get_logger(__name__)
-
-METHODS = frozenset({"GET", "HEAD"})
-
-_KINDS = {ApiRequest: Kind.OTHER, BlobRequest: Kind.BLOB, ManifestRequest: Kind.MANIFEST}
-
-
-class RegistryService(Protocol):
-    """Chooses the responses: a `Mirror` or a `StandaloneRegistry`."""
-
-    @property
-    def sheds_load(self) -> bool:
-        """Whether clients have a registry to fall back to, so that an overloaded server may refuse them."""
-
-    @property
-    def routes(self) -> Mapping[str, Callable[[Exchange], Awaitable[None]]]:
-        """The handlers of paths outside the distribution API."""
-
-    @property
-    def ledgers(self) -> Mapping[Client, Ledger]:
-        """Where to record the bytes that each kind of client is sent."""
-
-    async def respond(self, exchange: Exchange, client: Client, until_sent: ExitStack) -> RegistryResponse:
-        """Return the response to any request, even one that fails. The server closes `until_sent`."""
 
 
 class RegistryServer:
@@ -79,8 +39,8 @@ class RegistryServer:
         admits: Admits | None = None,
     ) -> None:
         """Create a server on the socket `listener`, which is closed when the server stops."""
-        self._service = service
-        self._health = health
+        self._app = create_app(service, health)
+        self._ledgers = service.ledgers
         self._pump = pump
         self.http = HttpServer(listener, self._serve, admits=admits, sheds_load=service.sheds_load)
 
@@ -92,37 +52,30 @@ class RegistryServer:
         await self.http.drain()
 
     async def _serve(self, exchange: Exchange) -> None:
-        with ExitStack() as until_sent:
-            await self._handle(exchange, until_sent)
-
-    async def _handle(self, exchange: Exchange, until_sent: ExitStack) -> None:
-        """Respond to one HTTP request and record its metrics. Stop early if the client disconnects."""
-        request = exchange.request
         started_at = trio.current_time()
-        method = request.method if request.method in METHODS else "other"
+        with ExitStack() as until_sent:
+            response = await self._app.handle_exchange(exchange, until_sent)
+            if isinstance(response, OciResponse):
+                await self._send_and_count(response, exchange, started_at)
+            else:
+                await send_response(exchange, response)
+
+    async def _send_and_count(self, response: OciResponse, exchange: Exchange, started_at: float) -> None:
+        request = exchange.request
+        result = response.result
+        method = request.method if request.method in READ_METHODS else "other"
         client = identify(user_agent_of(request))
-        if method != "other" and request.path in PROBE_PATHS:
-            await respond_to_probe(exchange, self._health)
-            return
-        if handler := self._service.routes.get(request.path):
-            await handler(exchange)
-            return
-        response = None
-        with exchange.cancel_on_disconnect():
-            response = await self._service.respond(exchange, client, until_sent)
-        if response is None:
-            raise trio.BrokenResourceError("the client disconnected before the response was ready")
-        counts = metrics.counts(response.kind.value, method, response.outcome.value)
+        counts = metrics.counts(result.kind.value, method, result.outcome.value)
         counts.requests.inc()
         counts.first_byte_seconds.observe(trio.current_time() - started_at)
-        why = {} if response.declined is None else {"declined": response.declined.words()}
-        log.debug("sending response", method=method, target=request.target, status=response.status, **why)
+        why = {} if result.declined is None else {"declined": result.declined.words()}
+        log.debug("sending response", method=method, target=request.target, status=result.status, **why)
         # containerd splits a download into parallel ranges only if the response has a Content-Length. Its
         # later ranges cannot fall back to the registry, whereas a single stream can, at any offset.
-        exchange.is_chunked = (client is Client.RUNTIME and response.status == 206) or not response.has_length
+        exchange.is_chunked = (client is Client.RUNTIME and result.status == 206) or not result.has_length
         # From here on, the pump detects a disconnect and reports the bytes sent.
-        ledger = self._service.ledgers.get(client) if method == "GET" else None
-        relay = None if ledger is None else _open_relay(ledger, response)
+        ledger = self._ledgers.get(client) if method == "GET" else None
+        relay = None if ledger is None else _open_relay(ledger, result)
         sent = 0
         try:
             sent = await self._send(response, exchange)
@@ -131,20 +84,26 @@ class RegistryServer:
                 ledger.close_relay(relay, sent, trio.current_time())
         counts.sent_bytes.inc(sent)
 
-    async def _send(self, response: RegistryResponse, exchange: Exchange) -> int:
+    async def _send(self, response: OciResponse, exchange: Exchange) -> int:
         """Send a response, and return the number of content bytes sent, which excludes error bodies."""
-        if isinstance(response.body, BlobBody):
-            return await self._send_blob(response, response.body, exchange)
-        if response.outcome is ResponseOutcome.YIELDED and not response.body:
+        result = response.result
+        status = response.status_code
+        headers = dict(response.headers)
+        if isinstance(result.body, BlobBody):
+            return await self._send_blob(status, headers, result.body, exchange)
+        body = await response.get_data(as_text=False)
+        if result.outcome is ResponseOutcome.YIELDED and not body:
             # The promised body never follows, so containerd repeats the request.
-            await exchange.start(response.status, response.headers, content_length=1)
+            await exchange.start(status, headers, content_length=1)
             return 0
-        await exchange.respond(response.status, response.headers, response.body, reason=response.reason)
-        return len(response.body) if response.status == 200 and exchange.request.method != "HEAD" else 0
+        await exchange.respond(status, headers, body, reason=result.reason)
+        return len(body) if status == 200 and exchange.request.method != "HEAD" else 0
 
-    async def _send_blob(self, response: RegistryResponse, body: BlobBody, exchange: Exchange) -> int:
+    async def _send_blob(
+        self, status: int, headers: Mapping[str, str], body: BlobBody, exchange: Exchange
+    ) -> int:
         delivery = await self._pump.respond(
-            exchange, response.status, response.headers, body.source, body.part, permit=exchange.permit
+            exchange, status, headers, body.source, body.part, permit=exchange.permit
         )
         metrics.DELIVERIES.labels(delivery.ending.value).inc()
         if not delivery.is_complete:
@@ -158,21 +117,6 @@ class RegistryServer:
                 detail=delivery.detail,
             )
         return delivery.moved
-
-
-def check_method(request: Request) -> None:
-    if request.method not in METHODS:
-        raise MethodNotAllowedError(f"method {request.method[:32]} is not allowed")
-
-
-def failure_response(
-    failure: Exception, request: Request, parsed: DistributionRequest | None
-) -> RegistryResponse:
-    """Return the response for an exception. An unexpected one is logged, and becomes a 500."""
-    response = error_response(failure, Kind.OTHER if parsed is None else _KINDS[type(parsed)])
-    if response.status == 500:
-        log.error("unhandled exception in request handler", path=request.path, exc_info=failure)
-    return response
 
 
 def _open_relay(ledger: Ledger, response: RegistryResponse) -> Relay | None:

@@ -3,35 +3,35 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from contextlib import ExitStack
 
-from spegel_gossip.endpoint.clients import Client
+from spegel_gossip.endpoint.clients import Client, identify, user_agent_of
 from spegel_gossip.endpoint.content import ContentFinder
 from spegel_gossip.endpoint.responses import NotInRegistryError, RegistryResponse
 from spegel_gossip.endpoint.rules import RegistryConfig
-from spegel_gossip.endpoint.server import check_method, failure_response
-from spegel_gossip.endpoint.tag_lists import TagsOf, tag_list_response
+from spegel_gossip.endpoint.tag_lists import TagLists, TagsOf
 from spegel_gossip.interfaces.content import ContentStore
 from spegel_gossip.interfaces.routing import TagHolders
 from spegel_gossip.interfaces.transfer import BlobStream
 from spegel_gossip.ledger.pulls import Ledger
 from spegel_gossip.net.http.connection import Exchange
+from spegel_gossip.net.http.head import Request
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.reference import TagName
-from spegel_gossip.oci.request import DistributionRequest, parse_request_untrusted
+from spegel_gossip.oci.request import BlobRequest, ManifestRequest, parse_ns
 
 
 class StandaloneRegistry:
     """A `RegistryService` that serves one store."""
 
     sheds_load = False
+    logins = None
 
     def __init__(self, store: ContentStore, tags_of: TagsOf, *, default_registry: str) -> None:
-        self.routes: Mapping[str, Callable[[Exchange], Awaitable[None]]] = {}
         self.ledgers: Mapping[Client, Ledger] = {}
-        self._tags_of = tags_of
+        self.tag_lists = TagLists(tags_of, default_registry=default_registry)
         self._default_registry = default_registry
         self._content = ContentFinder(
             store=store,
@@ -46,26 +46,30 @@ class StandaloneRegistry:
             wall_clock=time.time,
         )
 
-    async def respond(self, exchange: Exchange, client: Client, _until_sent: ExitStack) -> RegistryResponse:
-        request = exchange.request
-        parsed: DistributionRequest | None = None
-        try:
-            check_method(request)
-            tags = await tag_list_response(request, self._tags_of, default_registry=self._default_registry)
-            if tags is not None:
-                return tags
-            parsed = parse_request_untrusted(
-                request.path, request.query().get("ns"), default_registry=self._default_registry
-            )
-            return await self._content.respond(
-                parsed,
-                is_head=request.method == "HEAD",
-                range_header=request.headers.get("range"),
-                client=client,
-                may_hang=False,
-            )
-        except Exception as exc:  # noqa: BLE001 - `failure_response` logs an unexpected one
-            return failure_response(exc, request, parsed)
+    def locate(self, name: str, request: Request) -> tuple[str, str, Client]:
+        registry = parse_ns(request.query().get("ns"), default_registry=self._default_registry)
+        return registry, name, identify(user_agent_of(request))
+
+    async def respond(
+        self,
+        parsed: ManifestRequest | BlobRequest,
+        client: Client,
+        exchange: Exchange,
+        _until_sent: ExitStack,
+    ) -> RegistryResponse:
+        return await self._content.respond(
+            parsed,
+            is_head=exchange.request.method == "HEAD",
+            range_header=exchange.request.headers.get("range"),
+            client=client,
+            may_hang=False,
+        )
+
+    async def decline(
+        self, error: RegistryResponse, _parsed: ManifestRequest | BlobRequest, _exchange: Exchange
+    ) -> RegistryResponse:
+        """Return `error` unchanged, because there is no other registry to leave the request to."""
+        return error
 
 
 class _NoPeers:

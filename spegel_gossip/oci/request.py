@@ -76,10 +76,23 @@ def parse_request_untrusted(path: str, ns: str | None, *, default_registry: str)
     match = _CONTENT.fullmatch(path)
     if match is None:
         raise UnknownEndpointError(path)
-    registry = normalize_registry(ns) if ns else default_registry
-    repository, reference = check_repository(match["repository"]), match["reference"]
-    if match["kind"] == "blobs":
-        return BlobRequest(registry, repository, Digest.parse(reference))
+    parse = parse_blob_request if match["kind"] == "blobs" else parse_manifest_request
+    return parse(parse_ns(ns, default_registry=default_registry), match["repository"], match["reference"])
+
+
+def parse_ns(ns: str | None, *, default_registry: str) -> str:
+    """Return the normalized registry of a request, or raise `InvalidReferenceError`."""
+    return normalize_registry(ns) if ns else default_registry
+
+
+def parse_manifest_request(registry: str, repository: str, reference: str) -> ManifestRequest:
+    """Validate the parts of a manifest's path, or raise `InvalidReferenceError` or `InvalidDigestError`."""
+    repository = check_repository(repository)
     if ":" in reference:
         return ManifestRequest(registry, repository, Digest.parse(reference))
     return ManifestRequest(registry, repository, TagName.make(registry, repository, reference))
+
+
+def parse_blob_request(registry: str, repository: str, digest: str) -> BlobRequest:
+    """Validate the parts of a blob's path, or raise `InvalidReferenceError` or `InvalidDigestError`."""
+    return BlobRequest(registry, check_repository(repository), Digest.parse(digest))

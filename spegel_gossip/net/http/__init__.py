@@ -4,6 +4,7 @@ server      accepts connections
 limits      the connection limit, idle timeouts and disconnect detection
 connection  reads requests and writes responses
 head        parses and renders headers
-probes      responds to `/readyz` and `/livez`
-quart       forwards requests to a Quart application, which it loads on first use
+probes      the responses to `/readyz` and `/livez`
+quart       runs a Quart application directly on these connections
+hypercorn   forwards requests to an application in Hypercorn, which starts on first use
 """

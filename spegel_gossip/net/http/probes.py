@@ -5,22 +5,22 @@ from __future__ import annotations
 import json
 from typing import Final
 
-from spegel_gossip.net.http.connection import Exchange
-from spegel_gossip.util.health import HealthCheck
+from quart import Response
 
-PROBE_PATHS: Final = frozenset({"/readyz", "/livez"})
+from spegel_gossip.util.health import Health
 
 LIVE_HEADERS: Final = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
 """The headers of every response that shows the node's current state."""
 
 
-async def respond_to_probe(exchange: Exchange, health: HealthCheck) -> None:
-    """Respond to a GET or HEAD request for one of `PROBE_PATHS`."""
-    status = 200
-    body: dict[str, object] = {"live": True}
-    if exchange.request.path == "/readyz":
-        current = health()
-        status = 200 if current.is_ready else 503
-        body = {"ready": current.is_ready, "reasons": current.reasons}
+def liveness_response() -> Response:
+    return _response(200, {"live": True})
+
+
+def readiness_response(health: Health) -> Response:
+    return _response(200 if health.is_ready else 503, {"ready": health.is_ready, "reasons": health.reasons})
+
+
+def _response(status: int, body: dict[str, object]) -> Response:
     text = json.dumps(body, separators=(",", ":")) + "\n"
-    await exchange.respond(status, LIVE_HEADERS | {"Content-Type": "application/json"}, text.encode())
+    return Response(text, status, LIVE_HEADERS, content_type="application/json")

@@ -1,101 +1,98 @@
-"""Forwards requests that are not performance-critical to a Quart application.
+"""Runs a Quart application directly on `HttpServer`'s connections, without an ASGI server in between.
 
-The application runs in a Hypercorn server on an internal Unix socket. `HttpServer` enforces the connection
-limit and forwards only complete requests, so idle clients cannot tie up Hypercorn.
-
-Quart and Hypercorn take a sixth of an idle node's memory, so nothing imports them before the first request.
+The caller sends the application's response, so it can `splice` a body and choose the reason phrase.
 """
 
 from __future__ import annotations
 
-import importlib
-import socket
-from collections.abc import Callable
-from functools import partial
-from typing import TYPE_CHECKING
+from contextlib import ExitStack
+from typing import cast
 
-import httptools
+import quart
 import trio
+from hypercorn.typing import HTTPScope
+from quart import Quart, Response, abort
+from quart.typing import ResponseTypes
+from quart.wrappers import BaseRequestWebsocket
+from quart_trio import QuartTrio
+from quart_trio.wrappers import TrioRequest
+from werkzeug.datastructures import Headers, ImmutableMultiDict
+from werkzeug.routing import MapAdapter, RequestRedirect
 
 from spegel_gossip.net.http.connection import Exchange
-from spegel_gossip.net.http.head import render_request
-from spegel_gossip.util.resources import run_in_thread
-
-if TYPE_CHECKING:
-    from hypercorn.typing import ASGIFramework
 
 
-class QuartHandler:
-    """A request handler that proxies to an ASGI application."""
+class ExchangeRequest(TrioRequest):
+    """Quart's view of an `Exchange`. The body stays in the socket until a view calls `exchange.read_body`."""
 
-    def __init__(self, load_app: Callable[[], ASGIFramework], nursery: trio.Nursery) -> None:
-        """The first request calls `load_app` in a thread, and starts Hypercorn in `nursery`."""
-        self._load_app = load_app
-        self._nursery = nursery
-        self._starting = trio.Lock()
-        self._address = b""
+    def __init__(self, exchange: Exchange, until_sent: ExitStack) -> None:
+        head = exchange.request
+        super().__init__(
+            method=head.method,
+            scheme="http",
+            path=head.path,
+            query_string=head.target.partition("?")[2].encode("latin-1"),
+            headers=Headers(head.headers),
+            root_path="",
+            http_version="1.1",
+            scope=cast("HTTPScope", {"type": "http"}),
+            body_timeout=0,  # Quart never receives a body, so it must not wait for one
+            send_push_promise=_ignore_push_promise,
+        )
+        # Werkzeug would take the first value of a repeated name, and so disagree with `head`.
+        self.args = ImmutableMultiDict(head.query())
+        self.exchange = exchange
+        self.until_sent = until_sent
+        """Closed once the response has been sent. Quart's teardown functions run before that."""
 
-    async def _connect(self) -> trio.SocketStream:
-        async with self._starting:
-            if not self._address:
-                # Under a CPU limit, the imports would block the event loop for seconds.
-                self._address = await self._nursery.start(_serve, await run_in_thread(self._load))
-        return await trio.open_unix_socket(self._address)
 
-    def _load(self) -> ASGIFramework:
-        importlib.import_module("hypercorn.trio")
-        return self._load_app()
+request = cast("ExchangeRequest", quart.request)
+"""Quart's current request, with the type that it has in an `ExchangeApp`."""
 
-    async def __call__(self, exchange: Exchange) -> None:
-        """Forward the request and stream the response, which may be endless.
 
-        Only the method, target and Accept header are forwarded. The application is read-only and needs no
-        body.
+class ExchangeApp(QuartTrio):
+    """A Quart application that serves exactly its routes, and leaves unhandled exceptions to `HttpServer`."""
+
+    # QuartTrio's versions pick one exception from a group and drop the rest, even a bug or a cancellation.
+    handle_request = Quart.handle_request
+    full_dispatch_request = Quart.full_dispatch_request
+    handle_user_exception = Quart.handle_user_exception  # type: ignore[assignment]
+
+    def __init__(self, import_name: str) -> None:
+        super().__init__(import_name, static_folder=None)
+        self.config.update(PROPAGATE_EXCEPTIONS=True, PROVIDE_AUTOMATIC_OPTIONS=False)
+        self.url_map.merge_slashes = False
+        self.before_request(_require_exact_path)
+
+    async def handle_exchange(self, exchange: Exchange, until_sent: ExitStack) -> ResponseTypes:
+        """Return the response to a request. The caller sends it, and then closes `until_sent`.
+
+        Raises:
+            BrokenResourceError: the client disconnected, which has cancelled the view.
         """
-        request = exchange.request
-        fields = {"Host": "", "Accept": request.headers.get("accept", "")}
-        raw_request = render_request(request.method, request.target, fields)
-        response = _ResponseEnd(has_body=request.method != "HEAD")
-        parser = httptools.HttpResponseParser(response)
-        with exchange.cancel_on_disconnect() as waiting:
-            async with await self._connect() as stream:
-                await stream.send_all(raw_request)
-                while not response.is_complete:
-                    piece = await stream.receive_some()
-                    if not piece:
-                        return  # the application failed and has logged the error
-                    parser.feed_data(piece)
-                    await exchange.forward(piece, is_end=response.is_complete)
-        if waiting.cancelled_caught:
-            raise trio.BrokenResourceError("the client disconnected")
+        with exchange.cancel_on_disconnect():
+            return await self.handle_request(ExchangeRequest(exchange, until_sent))
+        raise trio.BrokenResourceError("the client disconnected before the response was ready")
+
+    def create_url_adapter(self, request: BaseRequestWebsocket | None) -> MapAdapter | None:
+        """Route by method and path alone. Quart would fail on a `Host` that is not a valid DNS name."""
+        if request is None:
+            return None
+        return self.url_map.bind("", path_info=request.path, default_method=request.method)
 
 
-async def _serve(app: ASGIFramework, *, task_status: trio.TaskStatus[bytes]) -> None:
-    """Run Hypercorn, and report the address of its socket."""
-    from hypercorn.config import Config
-    from hypercorn.trio import serve
-
-    with socket.socket(socket.AF_UNIX) as listener:
-        listener.bind("")  # the kernel finds an abstract name, so there is no file to leave behind
-        address = listener.getsockname()
-        config = Config()
-        config.bind = [f"fd://{listener.detach()}"]
-        config.accesslog = config.errorlog = None
-        config.include_server_header = False
-        async with trio.open_nursery() as nursery:
-            await nursery.start(partial(serve, app, config))
-            task_status.started(address)
+async def send_response(exchange: Exchange, response: ResponseTypes) -> None:
+    """Send a response whose whole body fits in memory."""
+    body = await response.get_data(as_text=False) if isinstance(response, Response) else response.get_data()
+    await exchange.respond(response.status_code, dict(response.headers), body)
 
 
-class _ResponseEnd:
-    """httptools callbacks that detect the end of a response."""
+async def _require_exact_path() -> None:
+    """Refuse a path that matches only after Werkzeug has removed a leading slash, or added a trailing one."""
+    is_rewritten = request.path != request.exchange.request.path
+    if is_rewritten or isinstance(request.routing_exception, RequestRedirect):
+        abort(404)
 
-    def __init__(self, *, has_body: bool) -> None:
-        self.is_complete = False
-        self._has_body = has_body
 
-    def on_headers_complete(self) -> None:
-        self.is_complete = not self._has_body
-
-    def on_message_complete(self) -> None:
-        self.is_complete = True
+async def _ignore_push_promise(_path: str, _headers: Headers) -> None:
+    """Do nothing, because HTTP/1.1 has no server push."""

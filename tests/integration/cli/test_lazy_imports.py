@@ -4,11 +4,8 @@ import sys
 import pytest
 
 # An imported module uses memory for as long as the node runs, and the default settings need none of these.
-UNUSED = {
-    *("quart", "hypercorn", "flask", "werkzeug", "jinja2", "h2", "anyio"),
-    *("rich", "pygments", "tomlkit", "kubernetes", "urllib3", "httpx", "dns", "hypothesis"),
-}
-MAX_LIBRARY_MODULES = 350
+UNUSED = {"anyio", "rich", "pygments", "tomlkit", "kubernetes", "urllib3", "httpx", "dns", "hypothesis"}
+MAX_LIBRARY_MODULES = 560
 """This catches a large library that `UNUSED` does not name. A module takes about 40 kB."""
 
 POLLED_NODE = """
@@ -32,24 +29,22 @@ async def main():
     async with open_status_handler(health=lambda: Health(is_ready=True), snapshots={}) as handler:
         async with trio.open_nursery() as nursery:
             await nursery.start(HttpServer(listener, handler).run)
-            for paths in (["/readyz", "/livez", "/metrics"], ["/"]):
-                for path in paths:
-                    await trio.to_thread.run_sync(get, listener.getsockname(), path)
-                print(*sys.modules)
+            for path in ("/readyz", "/livez", "/metrics", "/"):
+                await trio.to_thread.run_sync(get, listener.getsockname(), path)
+            print(*sys.modules)
             nursery.cancel_scope.cancel()
 
 trio.run(main)
 """
 
 
-def test_a_node_imports_no_unused_library_until_its_status_page_is_opened() -> None:
+def test_a_node_imports_no_unused_library() -> None:
     done = subprocess.run([sys.executable, "-c", POLLED_NODE], capture_output=True, text=True, check=True)
 
-    polled, viewed = ([name.partition(".")[0] for name in line.split()] for line in done.stdout.splitlines())
+    polled = [name.partition(".")[0] for name in done.stdout.split()]
     assert UNUSED.intersection(polled) == set()
     libraries = [name for name in polled if name not in {"spegel_gossip", *sys.stdlib_module_names}]
     assert len(libraries) <= MAX_LIBRARY_MODULES, sorted(set(libraries))
-    assert {"quart_trio", "hypercorn"} <= set(viewed)
 
 
 def test_a_command_that_prints_a_table_can_still_import_rich() -> None:

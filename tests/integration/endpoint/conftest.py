@@ -14,7 +14,8 @@ from spegel_gossip.endpoint.decline import Decliner
 from spegel_gossip.endpoint.hooks import PullPreparation
 from spegel_gossip.endpoint.mirror import Mirror
 from spegel_gossip.endpoint.rules import RegistryConfig
-from spegel_gossip.endpoint.server import RegistryServer, RegistryService
+from spegel_gossip.endpoint.server import RegistryServer
+from spegel_gossip.endpoint.service import RegistryService
 from spegel_gossip.net.splice.pump import Pump
 from spegel_gossip.node.listeners import listen
 from spegel_gossip.oci.filters import ContentFilter
@@ -97,13 +98,16 @@ def service(
 
 
 @pytest.fixture
-async def connect(
-    nursery: trio.Nursery, service: RegistryService, health: Health
-) -> AsyncIterator[Callable[[], Awaitable[HttpClient]]]:
+async def port(nursery: trio.Nursery, service: RegistryService, health: Health) -> int:
     listener = listen("--registry-listen", Address("127.0.0.1", 0))
     port = listener.getsockname()[1]
     registry = RegistryServer(listener, service, health=lambda: health, pump=Pump())
     await nursery.start(registry.run)
+    return port
+
+
+@pytest.fixture
+async def connect(port: int) -> AsyncIterator[Callable[[], Awaitable[HttpClient]]]:
     clients: list[HttpClient] = []
 
     async def connect() -> HttpClient:

@@ -31,4 +31,4 @@ def test_clients_are_identified_by_user_agent(user_agent, client):
     ],
 )
 def test_a_leading_host_name_selects_the_registry(name, repository, registry):
-    assert split_location(f"/v2/{name}/manifests/v1") == (f"/v2/{repository}/manifests/v1", registry)
+    assert split_location(name) == (registry, repository)

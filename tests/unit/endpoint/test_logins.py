@@ -1,6 +1,5 @@
 """The challenge and the token by which the mirror learns a pull's login."""
 
-import json
 from urllib.parse import urlencode
 
 import pytest
@@ -25,29 +24,17 @@ def request(method="GET", target="/", **headers):
     )
 
 
-class TokenExchange:
-    def __init__(self, realm, form):
-        self.request = request("POST" if form else "GET", realm)
-        self._form = form
-
-    async def read_body(self, _limit):
-        return urlencode(self._form).encode()
-
-    async def respond(self, _status, _headers, body):
-        self.token = json.loads(body)["access_token"]
-
-
 @pytest.fixture
 def logins():
     return Logins(lambda name: name.tag == "v1")
 
 
-async def log_in(logins, form, **headers):
+def log_in(logins, form, **headers):
     """Follow a challenge as containerd does, and return what the mirror makes of the repeated request."""
     challenge = logins.challenge(CHECKED_TAG, request(**headers))
-    exchange = TokenExchange(challenge.headers["WWW-Authenticate"].split('"')[1], form)
-    await logins.issue_token(exchange)
-    return logins.take_token(request(authorization=f"Bearer {exchange.token}"))
+    realm = request(target=challenge.headers["WWW-Authenticate"].split('"')[1])
+    token = logins.issue_token(realm.query(), urlencode(form).encode() if form else None)
+    return logins.take_token(request(authorization=f"Bearer {token}"))
 
 
 @pytest.mark.parametrize(
@@ -69,8 +56,8 @@ def test_a_checked_tag_extends_the_challenge_only_to_manifest_downloads(logins, 
 
 
 @pytest.mark.parametrize("headers", [{}, {"authorization": "Basic a"}])
-async def test_a_request_has_an_authorization_after_the_challenge_only_if_it_had_one_before(logins, headers):
-    repeated, token = await log_in(logins, {}, **headers)
+def test_a_request_has_an_authorization_after_the_challenge_only_if_it_had_one_before(logins, headers):
+    repeated, token = log_in(logins, {}, **headers)
 
     assert repeated.headers.keys() == request(**headers).headers.keys()
     assert logins.login_of(token) == NO_LOGIN
@@ -85,8 +72,8 @@ async def test_a_request_has_an_authorization_after_the_challenge_only_if_it_had
         (("ada", "p" * MAX_SEALED_BYTES, ""), False),
     ],
 )
-async def test_a_token_identifies_its_login_and_carries_a_secret_that_fits(logins, fields, has_secret):
-    _, token = await log_in(logins, dict(zip(("username", "password", "refresh_token"), fields, strict=True)))
+def test_a_token_identifies_its_login_and_carries_a_secret_that_fits(logins, fields, has_secret):
+    _, token = log_in(logins, dict(zip(("username", "password", "refresh_token"), fields, strict=True)))
 
     login = logins.login_of(token)
 
@@ -94,8 +81,8 @@ async def test_a_token_identifies_its_login_and_carries_a_secret_that_fits(login
     assert login.secret == (PullLogin(*fields) if has_secret else None)
 
 
-async def test_a_token_that_this_process_has_not_issued_has_no_login(logins):
-    _, foreign = await log_in(Logins(lambda _: True), {"username": "ada"})
-    _, own = await log_in(logins, {"username": "ada"})
+def test_a_token_that_this_process_has_not_issued_has_no_login(logins):
+    _, foreign = log_in(Logins(lambda _: True), {"username": "ada"})
+    _, own = log_in(logins, {"username": "ada"})
 
     assert [logins.login_of(one) for one in (foreign, own[:-2], "xyz", None)] == [None] * 4
