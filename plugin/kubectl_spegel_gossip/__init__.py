@@ -13,6 +13,7 @@ eviction    compares the mirror's disk floor with the kubelets' thresholds; the 
 image_collection  the warnings about those thresholds that remove images
 why         `why POD`
 kubelet     reads the kubelet's account of a pod's pulls from its status and events
+refusals    reads a registry's refusal from the error in that account
 diagnosis   combines that account with the mirror's
 dashboard   `dashboard`
 releases    finds the releases and their pods

@@ -10,6 +10,7 @@ from typing import Final
 from kubectl_spegel_gossip.kubectl import Json
 from kubectl_spegel_gossip.kubelet import KubeletPull, PullState
 from kubectl_spegel_gossip.output import PROGRAM, format_bytes, format_count, format_names, format_seconds
+from kubectl_spegel_gossip.refusals import BACKEND_REMEDY, POLICY_REMEDY, refusal_in
 
 SLOW_SECONDS: Final = 10.0
 """A wait of this length gets a reason. `doctor IMAGE` uses the same limit."""
@@ -21,12 +22,23 @@ _DENIED = re.compile(r"(?i)\b(401|403|unauthorized|denied|authorization failed)\
 _CHECK_LOGIN: Final = "check the image name and the pod's imagePullSecrets"
 """The remedy for a refusal, which `doctor IMAGE` gives too."""
 
+_MAY_BE_HIDDEN: Final = "some registries also hide an image to which the imagePullSecrets give no access"
+
 _SERVER_FAILURE = re.compile(r": 5\d\d\b|: EOF\b| timeout\b|deadline exceeded|connection re(set|fused)")
+_NOT_FOUND = re.compile(r"([:@][\w.-]+| not found): not found$")
 _CONDITIONS: Final = {
-    "if the pull fails with `not found`, ": re.compile(r"[:@][\w.-]+: not found$"),
+    "if the pull fails with `not found`, ": _NOT_FOUND,
     "if the pull fails with a server error or a timeout, ": _SERVER_FAILURE,
 }
 """`doctor IMAGE` cannot see the pod's error, so its remedies for a private image have these conditions."""
+
+_HIDDEN_ERROR: Final = "the mirror left this download to the registry"
+"""containerd reports this response of the mirror, and not the registry's, if the mirror cannot redirect."""
+
+_FIND_HIDDEN_ERROR: Final = (
+    "the registry's policy may block the image, or its storage may be down; to see its message, pull the "
+    "image with the pod's login on a machine without the mirror"
+)
 
 _PULL_EARLIER: Final = f"pull it before pods need it, with `{PROGRAM} prefetch` or the chart's warmUpdates"
 
@@ -200,19 +212,40 @@ def _why_failed(pull: KubeletPull, mirror: MirrorAccount, missing_secrets: Seque
     causes = [cause for cause in found if not cause[0].startswith(("no node has", "the registry serves"))]
     fallback = _remedy_for(pull.error, otherwise="check the image name and the registry")
     reason, remedy = causes[0] if causes else (pull.error, fallback)
+    refusal = refusal_in(pull.error)
+    if refusal and refusal.cause:
+        own_reason, own_remedy = refusal.cause
+        is_confirmed = bool(causes) and remedy.startswith(own_remedy)
+        return (reason, remedy) if is_confirmed else (own_reason, own_remedy)
+    if remedy.startswith((POLICY_REMEDY, BACKEND_REMEDY)):
+        return reason, remedy
     if _CHECK_LOGIN in remedy:
-        # The probe has no login, so the pod's own error says more than the probe's refusal.
-        declare = [part for part in remedy.split("; ") if "outage start" in part]
-        if missing_secrets and not _SERVER_FAILURE.search(pull.error):
-            return describe_missing(missing_secrets)
-        for condition, error in _CONDITIONS.items():
-            if condition in remedy and error.search(pull.error):
-                return pull.error, "; ".join([remedy.partition(condition)[2].partition("; ")[0], *declare])
         if _SERVER_FAILURE.search(pull.error):
-            return pull.error, "check the registry and the network path to it"
-        if _DENIED.search(pull.error) and causes:
-            remedy = "; ".join([_CHECK_LOGIN, *declare])
+            return _behind_login(pull.error, reason, remedy)
+        if missing_secrets:
+            return describe_missing(missing_secrets)
+        reason, remedy = _behind_login(pull.error, reason, remedy)
     return reason, suggestion or remedy
+
+
+def _behind_login(error: str, reason: str, remedy: str) -> tuple[str, str]:
+    """Correct the reason and remedy of a refused probe. It has no login, so the pod's `error` says more."""
+    declare = [part for part in remedy.split("; ") if "outage start" in part]
+    if _HIDDEN_ERROR in error:
+        remedies = [_FIND_HIDDEN_ERROR, *(f"only after a server error, {part}" for part in declare)]
+        return "the registry refused or failed a download, and its response is hidden", "; ".join(remedies)
+    for condition, pattern in _CONDITIONS.items():
+        if condition in remedy and pattern.search(error):
+            return error, "; ".join([remedy.partition(condition)[2].partition("; ")[0], *declare])
+    if _SERVER_FAILURE.search(error):
+        return error, "check the registry and the network path to it"
+    advice = _remedy_for(error, otherwise=_CHECK_LOGIN)
+    if _NOT_FOUND.search(error):
+        return error, "; ".join([advice, _MAY_BE_HIDDEN, *declare])
+    refusal = refusal_in(error)
+    if refusal and (refusal.message or refusal.status != 401):
+        reason = f"the registry refused the pull ({refusal.quoted})"
+    return reason, "; ".join([advice if refusal else _CHECK_LOGIN, *declare])
 
 
 def describe_missing(secrets: Sequence[str]) -> tuple[str, str]:
@@ -226,11 +259,19 @@ def describe_missing(secrets: Sequence[str]) -> tuple[str, str]:
 
 
 def _remedy_for(error: str, *, otherwise: str) -> str:
-    if error.endswith("403 Forbidden"):
-        return f"{_CHECK_LOGIN}, and whether the registry or a firewall blocks the node's address"
+    refusal = refusal_in(error)
+    if refusal and refusal.cause:
+        return refusal.cause[1]
+    if refusal and refusal.status == 403:
+        return (
+            f"{_CHECK_LOGIN}, whether the registry's policy blocks the image, and whether the registry or a "
+            "firewall blocks the node's address"
+        )
     if _DENIED.search(error):
         return _CHECK_LOGIN
-    return "check the image name, and that it has been pushed" if error.endswith("not found") else otherwise
+    if error.endswith("not found"):
+        return "check the image name, and that it has been pushed; for a proxy cache, check its upstream"
+    return otherwise
 
 
 def _why_slow(pull: KubeletPull, mirror: MirrorAccount, record: Json | None, node: str) -> tuple[str, str]:

@@ -250,4 +250,4 @@ def _print(diagnosis: Diagnosis, *, has_events: bool) -> None:
     print_level(diagnosis.level, f"{diagnosis.image} ({format_names(diagnosis.containers) or 'a volume'})")
     for name, text in fields.items():
         if text:
-            print_wrapped(f"{INDENT}{name + ':':<8}", text)
+            print_wrapped(f"{INDENT}{name + ':':<8}", text.replace("\n", " "))

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from email.utils import parsedate_to_datetime
 from http import HTTPStatus
 
 from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.net.error_bodies import MAX_ERROR_BYTES as MAX_ERROR_BYTES
+from spegel_gossip.net.error_bodies import MAX_REASON_LENGTH as MAX_REASON_LENGTH
+from spegel_gossip.net.error_bodies import registry_reason as registry_reason
 from spegel_gossip.oci.digest import Digest
 
 
@@ -76,12 +78,6 @@ class CredentialsError(ClientError):
     """Credentials are configured but cannot be read."""
 
 
-MAX_ERROR_BYTES = 16 * 1024
-"""Maximum number of bytes read from an error response."""
-
-MAX_REASON_LENGTH = 300
-"""Maximum number of characters quoted from a registry's error message."""
-
 _TRANSIENT = frozenset({408, 425, 500, 502, 503, 504})
 _MAX_DELAY_DIGITS = 9
 
@@ -116,27 +112,6 @@ def error_of(
     if status == HTTPStatus.NOT_FOUND:
         return NotThereError(f"{host} does not have {what}{quoted}: check the image name")
     return RegistryProtocolError(f"{host} returned {status} for {what}{quoted}")
-
-
-def registry_reason(body: bytes) -> str:
-    """Extract the error message from the body of a registry's error response, or return "".
-
-    Registries send JSON (distribution-spec, "Error Codes"). Plain text from a proxy is accepted too, but an
-    HTML page is ignored.
-    """
-    try:
-        document = json.loads(body[:MAX_ERROR_BYTES])
-    except (ValueError, RecursionError):
-        line = body[:MAX_REASON_LENGTH].decode("ascii", errors="replace").strip()
-        return line if line.isascii() and line.isprintable() and line[:1] not in "<{[" else ""
-    errors = document.get("errors") if isinstance(document, dict) else None
-    if not isinstance(errors, list) or not errors or not isinstance(errors[0], dict):
-        return ""
-    message = errors[0].get("message") or errors[0].get("code")
-    if not isinstance(message, str):
-        return ""
-    words = " ".join(message.split())[:MAX_REASON_LENGTH]
-    return "".join(character for character in words if character.isprintable())
 
 
 def parse_retry_after(text: str | None, now: float) -> float | None:

@@ -12,4 +12,5 @@ routes        the kernel's routing tables
 round_trip    a connection's round-trip time, as the kernel has measured it
 certificates  the rules by which a TLS client verifies a server
 challenges    the parser of a registry's authentication challenges
+error_bodies  the message in a registry's error response
 """

@@ -25,6 +25,7 @@ import httpcore
 import trio
 
 from spegel_gossip.net.challenges import Challenge, parse_challenges_untrusted
+from spegel_gossip.net.error_bodies import registry_reason
 from spegel_gossip.net.handshakes import HandshakeGuard
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
@@ -198,6 +199,7 @@ class _Exchange:
         self._sent_at = self._step_began_at
         self._response_seconds = 0.0
         self._status = 0
+        self._message = ""
         self._rate = math.inf
         self._is_block_page = False
         self._digest: Digest | None = None
@@ -227,6 +229,7 @@ class _Exchange:
             authorized=self._authorized,
             digest=self._digest,
             status=self._status,
+            message=self._message,
             is_silent=self._deadline.cancelled_caught,
             is_block_page=self._is_block_page,
             round_trip=self._dialer.round_trip,
@@ -294,7 +297,10 @@ class _Exchange:
             if status >= 400 and host_of(response.url) != host_of(self._endpoint.url):
                 return ProbeOutcome.FAILED, _status_text(status)  # credentials would not be sent there
         else:
-            status = await self._pull()
+            response = await self._pull()
+            status = response.status
+            if status >= 400:
+                self._message = registry_reason(response.body)
             # A firewall's block page is a 403 too.
             if status in {200, 401, 404} or (status == 403 and self._contact is Contact.RESPONDED):
                 self._contact = Contact.COMPLETED
@@ -325,7 +331,7 @@ class _Exchange:
         self._is_block_page = False
         self._deadline.deadline = math.inf
 
-    async def _pull(self) -> int:
+    async def _pull(self) -> _Response:
         method = "HEAD" if self._kind is ProbeKind.RESOLVE else "GET"
         root = f"manifests/{self._name.digest or self._name.tag}"
         response = await self._fetch(method, root)
@@ -339,12 +345,12 @@ class _Exchange:
             raise _WebPageError("a notice in plain text" if is_text else "a web page")
         self._digest = response.digest
         if self._kind is not ProbeKind.DOWNLOAD:
-            return response.status
+            return response
         for _ in range(MAX_DOWNLOADS - 1):
             if response.status != 200 or (path := _next_download(response.body)) is None:
                 break
             response = await self._fetch(method, path)
-        return response.status
+        return response
 
     async def _fetch(self, method: str, path: str) -> _Response:
         """Request a path of the repository, and answer a challenge."""

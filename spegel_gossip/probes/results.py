@@ -192,6 +192,9 @@ class ProbeResult:
     status: int = 0
     """The status of the last response, or 0 if there was none."""
 
+    message: str = ""
+    """The registry's reason for that status, shortened and printable. Only diagnostics may rely on it."""
+
     is_silent: bool = False
     """Whether the server accepted the connection, but did not respond in time."""
 
@@ -331,6 +334,11 @@ class LoginTester(Protocol):
 
 EndpointsOf = Callable[[str], Awaitable[Sequence[RegistryEndpoint]]]
 """Returns the hosts that containerd tries for a registry after this mirror."""
+
+
+def is_docker_hub(endpoint: RegistryEndpoint) -> bool:
+    """Docker Hub has several names, such as `registry-1.docker.io` and `registry.hub.docker.com`."""
+    return f".{urlsplit(endpoint.url).hostname}".rstrip(".").endswith((".docker.io", ".docker.com"))
 
 
 def query_for(endpoint: RegistryEndpoint, registry: str) -> str:

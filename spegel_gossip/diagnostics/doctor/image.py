@@ -45,10 +45,28 @@ class RegistryStatus(Enum):
     BLOCKED = auto()
     """A firewall or a CDN refuses this node, whatever the image and the credentials."""
 
+    PROHIBITED = auto()
+    """The registry's policy forbids the image. No remedy may suggest a way around that policy."""
+
     FAILING = auto()
+
+    HIDDEN_OUTAGE = auto()
+    """The registry seems to fail, but responds with a refusal, so the outage may have to be declared."""
 
     UNTESTED = auto()
     """The mirror cannot test the registry, for a reason that does not affect pulls."""
+
+
+_DECLARABLE: Final = frozenset(
+    {RegistryStatus.DENIED, RegistryStatus.NOT_FOUND, RegistryStatus.BLOCKED, RegistryStatus.HIDDEN_OUTAGE}
+)
+"""The refusals for which `doctor` suggests a declared outage, if the cluster holds the image."""
+
+_FAILS_EVERY_PULL: Final = frozenset(
+    {RegistryStatus.FAILING, RegistryStatus.BLOCKED, RegistryStatus.PROHIBITED, RegistryStatus.HIDDEN_OUTAGE}
+)
+
+_IF_PROHIBITED: Final = "if the pull fails with 412, the registry's policy blocks the image"
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +77,7 @@ class RegistryReport:
 
 
 CheckRegistry = Callable[[str], RegistryReport]
-"""Requests the image from its registry with `HEAD` or `GET`. Only `GET` counts against pull limits."""
+"""Tests the registry for a pull that gets its layers from peers (`HEAD`), or from the registry (`GET`)."""
 
 
 def missing_bytes(explained: ExplainShape) -> int:
@@ -175,20 +193,23 @@ def _resolution(explained: ExplainShape) -> DecisionShape | None:
 
 def _remedy(explained: ExplainShape, report: RegistryReport) -> str:
     """Return the report's remedy. If the cluster holds what the registry refuses, add how to use that."""
-    is_refused = report.status in {RegistryStatus.DENIED, RegistryStatus.NOT_FOUND, RegistryStatus.BLOCKED}
     name = _resolution(explained)
     holders = [holder["name"] for holder in _complete_holders(explained)]
-    if not (is_refused and name and holders):
-        return report.remedy
     remedies = [report.remedy]
+    if report.status is RegistryStatus.DENIED:
+        remedies = [READ_POD_ERROR, _IF_PROHIBITED, f"after another refusal, {report.remedy}"]
+    if not (report.status in _DECLARABLE and name and holders):
+        return "; ".join(remedies)
     if name.get("inputs", {}).get("image") == "pulled":
-        lost = f"the registry has lost the image, which is still on {format_names(holders)}, so push it again"
+        lost = (
+            f"the registry has lost the image, which is still on {format_names(holders)}: if the registry is "
+            "a proxy cache, check its upstream registry, and otherwise push the image again"
+        )
         if report.status is RegistryStatus.NOT_FOUND:
             remedies = [lost]
         elif report.status is RegistryStatus.DENIED:
             # A registry does not tell a probe, which has no login, whether a private image exists.
-            if_lost = f"if the pull fails with `not found`, {lost}"
-            remedies = [READ_POD_ERROR, f"after a refusal, {report.remedy}", BEHIND_LOGIN, if_lost]
+            remedies += [BEHIND_LOGIN, f"if the pull fails with `not found`, {lost}"]
     if name.get("outage_cover"):
         remedies.append(how_to_declare([Reference.parse(explained["image"])]))
     return "; ".join(remedies)
@@ -224,7 +245,8 @@ def _last_pull(explained: ExplainShape, pull: PullShape, check_registry: CheckRe
         or (is_incomplete and _needs_registry(explained))
     )
     report = check_registry("GET") if is_registry_bound and (is_slow or is_incomplete) else RegistryReport()
-    if report.status in {RegistryStatus.FAILING, RegistryStatus.BLOCKED}:
+    is_missing = report.status is RegistryStatus.NOT_FOUND and is_incomplete
+    if report.status in _FAILS_EVERY_PULL or is_missing:
         return Check.IMAGE.warn(f"{report.summary}; {summary}", report.remedy, age=age)
     if state == "stopped":
         remedy = "see `kubectl describe pod` or containerd's log for the error"

@@ -43,6 +43,10 @@ class RunningSettings:
         text = self._optional("upload_limit")
         return None if text is None else int(text)
 
+    @property
+    def renew_manifests(self) -> bool:
+        return self._texts.get("renew_manifests") == str(True)
+
     def _optional(self, name: str) -> str | None:
         text = self._texts.get(name)
         return None if text == str(None) else text

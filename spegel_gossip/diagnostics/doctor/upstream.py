@@ -12,6 +12,7 @@ from typing import Final
 
 import trio
 
+from spegel_gossip.diagnostics.doctor import refusals
 from spegel_gossip.diagnostics.doctor.certificates import explain_unknown_issuer, is_trusted_by_containerd
 from spegel_gossip.diagnostics.doctor.image import RegistryReport, RegistryStatus
 from spegel_gossip.diagnostics.doctor.settings import RunningSettings
@@ -19,7 +20,7 @@ from spegel_gossip.endpoint.resolve.report import BLOCKED_REMEDY
 from spegel_gossip.interfaces.content import ContentStoreUnavailableError
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.probes.all_hosts import RegistryProber
-from spegel_gossip.probes.results import Contact, ProbeKind, ProbeOutcome, ProbeResult
+from spegel_gossip.probes.results import Contact, ProbeKind, ProbeOutcome, ProbeResult, is_docker_hub
 from spegel_gossip.pullpath.containerd_config.checks import CRI_NAMESPACE, read_once
 from spegel_gossip.pullpath.containerd_config.config_toml import environment_of
 from spegel_gossip.pullpath.model import PullPath
@@ -56,6 +57,10 @@ def check_registry(
         configuration=lambda: configuration,
     )
     result = trio.run(_probe, path.prober, name, ProbeKind.DOWNLOAD if method == "GET" else ProbeKind.RESOLVE)
+    if method == "HEAD" and _may_hide_refusal(result, settings):
+        download = trio.run(_probe, path.prober, name, ProbeKind.DOWNLOAD)
+        if download.status == result.status or refusals.is_policy_block(download):
+            result = download
     if result.has_unknown_issuer:
         is_trusted = trio.run(_ask_containerd, containerd, name) if is_cri else None
         finding = explain_unknown_issuer(path, name.registry, is_trusted=is_trusted)
@@ -63,6 +68,13 @@ def check_registry(
         return RegistryReport(status, finding.summary, finding.remedy)
     caveat = _POD_CAVEAT if environment_of(containerd) is None else ""
     return _report(name, result, caveat, had_api_root=had_api_root)
+
+
+def _may_hide_refusal(head: ProbeResult, settings: RunningSettings) -> bool:
+    """A `HEAD` has no error message, and misses a block of the manifests that a pull would download."""
+    if head.outcome is ProbeOutcome.FOUND and head.endpoint is not None:
+        return settings.renew_manifests and not is_docker_hub(head.endpoint)
+    return head.status >= 400
 
 
 async def _probe(prober: RegistryProber, name: Reference, kind: ProbeKind) -> ProbeResult:
@@ -87,7 +99,7 @@ async def _ask_containerd(address: Path, name: Reference) -> bool | None:
 def _report(name: Reference, result: ProbeResult, caveat: str, *, had_api_root: bool) -> RegistryReport:
     """`caveat` is appended to the remedy for an error that containerd may not have."""
     server = result.server or result
-    detail = "; ".join(dict.fromkeys([result.detail, server.detail]))
+    detail = "; ".join(dict.fromkeys(map(refusals.quoted, [result, server])))
     what = f"manifest {name.digest or name.tag} of {name.repository}"
     status = RegistryStatus.FAILING
     # A cache's 404 says little while the registry behind it fails.
@@ -103,6 +115,12 @@ def _report(name: Reference, result: ProbeResult, caveat: str, *, had_api_root: 
             remedy = _CHECK_PATH
         case ProbeOutcome.FOUND:
             return RegistryReport(summary=f"the registry serves the image now ({result.detail})")
+        case _ if refusals.is_backend_failure(decisive):
+            status = RegistryStatus.FAILING if decisive.outcome.is_failure else RegistryStatus.HIDDEN_OUTAGE
+            summary, remedy = f"the registry reports a failure of its own ({detail})", refusals.BACKEND_REMEDY
+        case _ if refusals.is_policy_block(decisive):
+            status, summary = RegistryStatus.PROHIBITED, f"the registry blocks the image ({detail})"
+            remedy = refusals.POLICY_REMEDY
         case ProbeOutcome.DENIED if decisive.is_block_page:
             status, summary = RegistryStatus.BLOCKED, f"this node's request was blocked ({detail})"
             remedy = BLOCKED_REMEDY
@@ -111,7 +129,7 @@ def _report(name: Reference, result: ProbeResult, caveat: str, *, had_api_root: 
             remedy = "check the image name and the pod's imagePullSecrets"
         case ProbeOutcome.NOT_FOUND:
             status, summary = RegistryStatus.NOT_FOUND, f"the registry does not have {what} ({detail})"
-            remedy = "check the image name"
+            remedy = "check the image name, and if the registry is a proxy cache, its upstream registry"
         case ProbeOutcome.THROTTLED:
             summary, remedy = f"rate limited by {detail}", "try again later, or pull with a login"
         case _ if decisive.lacks_route and not had_api_root:
@@ -120,6 +138,13 @@ def _report(name: Reference, result: ProbeResult, caveat: str, *, had_api_root: 
         case _ if decisive.lacks_route:
             summary = f"no registry responds at {name.registry} ({detail})"
             remedy = _CHECK_ROUTE
+        case _ if result.outcome is ProbeOutcome.NOT_FOUND and server.outcome.is_failure:
+            status = RegistryStatus.HIDDEN_OUTAGE
+            summary = f"the cache does not have {what}, and this node cannot use the registry ({detail})"
+            remedy = "check the image name, and that the cache can reach its upstream registry"
+        case ProbeOutcome.INCONCLUSIVE if decisive.message and decisive.status < 500:
+            summary = f"the registry rejects the request for {what} ({detail})"
+            remedy = "check the image name, and the registry's log"
         case _ if server.contact is Contact.NO_SERVER:
             summary, remedy = detail, "set `server` in hosts.toml to the registry's URL"
         case _ if server.outcome.is_failure and server.contact is Contact.NONE:

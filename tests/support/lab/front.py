@@ -69,7 +69,7 @@ class Front(ThreadingHTTPServer):
         self.url = f"{'https' if tls else 'http'}://{self.namespace.address}:{self.port}"
         self.requests = []
         self.rule = lambda _request: None
-        """Returns a status, one with headers, `WEB_PAGE`, or None to forward the request as edited."""
+        """Returns a status, `(status, headers[, body])`, `WEB_PAGE`, or None to forward the request."""
         self.omitted_header = ""
         self.api_root = "/v2/"
         self.namespace.run("iptables", "-A", "INPUT", "-p", "tcp", "--dport", str(self.port), "-j", "ACCEPT")
@@ -112,15 +112,22 @@ class _Handler(BaseHTTPRequestHandler):
         if (verdict := self.server.rule(request)) is None:
             self._forward(path.replace(self.server.api_root, "/v2/", 1))
             return
-        status, headers = verdict if isinstance(verdict, tuple) else (verdict, {})
+        self._respond(*(verdict if isinstance(verdict, tuple) else (verdict, {})))
+
+    do_HEAD = do_GET  # noqa: N815
+
+    def do_POST(self):
+        """Make containerd request its token with `GET`."""
+        self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        self._respond(405, {})
+
+    def _respond(self, status, headers, body=_PAGE):
         self.send_response(200 if status == WEB_PAGE else status)
         for name, value in ({"Content-Type": "text/html"} | headers).items():
             self.send_header(name, value)
-        self.send_header("Content-Length", str(len(_PAGE)))
+        self.send_header("Content-Length", str(len(body)))
         self.end_headers()
-        self.wfile.write(b"" if self.command == "HEAD" else _PAGE)
-
-    do_HEAD = do_GET  # noqa: N815
+        self.wfile.write(b"" if self.command == "HEAD" else body)
 
     def _forward(self, path):
         namespace = self.server.namespace

@@ -5,6 +5,7 @@ import pytest
 from fakes.kube_objects import EPOCH, at, event, workload
 from kubectl_spegel_gossip.diagnosis import MirrorAccount, diagnose
 from kubectl_spegel_gossip.kubelet import missing_pull_secrets, pulls_of
+from lab.harbor import NO_DATABASE, VULNERABLE
 from spegel_gossip.diagnostics.doctor.certificates import explain_unknown_issuer
 from spegel_gossip.diagnostics.doctor.image import RegistryReport, RegistryStatus, image_findings
 from spegel_gossip.endpoint.reasons import DeclineReason
@@ -353,3 +354,84 @@ def test_a_refusal_by_the_policy_comes_before_the_outage():
     found = why([PULLING, failed(1, "connection refused")], explained, registry=registry, state=BACKING_OFF)
 
     assert ("the policy `login`" in found.reason, found.remedy) == (True, "use another secret")
+
+
+URL = "https://registry.test/v2/app/manifests/sha256:0123"
+DOWNLOAD = "failed to copy: httpReadSeeker: failed open:"
+NAME_ERRORS = {
+    "1.6": "pulling from host registry.test:443 failed with status code [manifests v1]: {status}",
+    "2.4": f"failed to resolve image: unexpected status from HEAD request to {URL}: {{status}}",
+}
+DOWNLOAD_ERRORS = {
+    "1.6": f"{DOWNLOAD} unexpected status code {URL}: {{status}} - Server message: unknown: {{message}}",
+    "2.4": f"{DOWNLOAD} unexpected status from GET request to {URL}: {{status}}\nunknown: {{message}}",
+}
+"""Both tables have the wording of real containerds, by version."""
+
+
+def why_private(error, holders=("n2",)):
+    """Diagnose a pull from a registry that tells the mirror's probe only that it needs a login."""
+    explained = {
+        "unfinished": 5,
+        "resolution": {"source": "upstream", "outage_cover": True, "inputs": {"image": "pulled"}},
+        "parts": [{"platform": "", "holders": [{"name": name, "kind": "complete"} for name in holders]}],
+    }
+    denied = RegistryReport(
+        RegistryStatus.DENIED, "refused", "check the image name and the pod's imagePullSecrets"
+    )
+    return why([PULLING, failed(1, error)], explained, registry=denied, state=BACKING_OFF)
+
+
+@pytest.mark.parametrize("version", DOWNLOAD_ERRORS)
+@pytest.mark.parametrize(
+    ("status", "message", "advice"),
+    [
+        ("412 Precondition Failed", VULNERABLE, "vulnerability scan"),
+        ("403 Forbidden", "rule 7 applies", "vulnerability scan"),
+        ("401 Unauthorized", NO_DATABASE, "database"),
+    ],
+)
+def test_a_refused_download_is_explained_by_the_registrys_message(version, status, message, advice):
+    found = why_private(DOWNLOAD_ERRORS[version].format(status=status, message=message))
+
+    assert found.reason.endswith(f'(HTTP {status}: "{message}")')
+    assert advice in found.remedy
+    assert "imagePullSecrets" not in found.remedy
+    assert "outage start" not in found.remedy
+
+
+@pytest.mark.parametrize("version", NAME_ERRORS)
+@pytest.mark.parametrize(
+    ("status", "may_be_login"), [("412 Precondition Failed", False), ("403 Forbidden", True)]
+)
+def test_a_refused_name_is_explained_by_its_status_alone(version, status, may_be_login):
+    found = why_private(NAME_ERRORS[version].format(status=status))
+
+    assert found.reason.endswith(f"(HTTP {status})")
+    assert "policy" in found.remedy
+    assert ("imagePullSecrets" in found.remedy) == may_be_login
+
+
+def test_a_long_message_is_shortened_to_one_line():
+    found = why_private(
+        DOWNLOAD_ERRORS["2.4"].format(status="412 Precondition Failed", message="no\n" * 1000)
+    )
+
+    assert found.reason.endswith(f'"{"no " * 100}...")')
+
+
+@pytest.mark.parametrize("holders", [[], ["n2"]])
+@pytest.mark.parametrize(
+    "error", [f"{IMAGE}: not found", f"{DOWNLOAD} content at {URL} not found: not found"]
+)
+def test_a_private_image_that_is_not_found_may_be_missing_from_a_cache(error, holders):
+    found = why_private(error, holders)
+
+    assert found.reason == error
+    assert "proxy cache" in found.remedy
+
+
+def test_the_mirrors_own_502_is_not_taken_for_the_registrys_failure():
+    found = why_private(f"{DOWNLOAD} {URL}: 502 Bad Gateway: the mirror left this download to the registry")
+
+    assert found.remedy.startswith("the registry's policy may block the image")

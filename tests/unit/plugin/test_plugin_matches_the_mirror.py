@@ -8,12 +8,13 @@ import click
 import pytest
 
 import imagebuild
-from kubectl_spegel_gossip import diagnosis, eviction, main, pull_secrets, session, startup_taint
+from kubectl_spegel_gossip import diagnosis, eviction, main, pull_secrets, refusals, session, startup_taint
 from spegel_gossip.cli import prefetch
 from spegel_gossip.cli.main import cli
 from spegel_gossip.config import SETTINGS, STARTUP_TAINT_TIMEOUT, default_of
 from spegel_gossip.config.values import parse_interval
 from spegel_gossip.diagnostics.doctor import image
+from spegel_gossip.diagnostics.doctor import refusals as doctor_refusals
 from spegel_gossip.kube import taint_lease, taints
 from spegel_gossip.stores.containerd.disk.rule import IMPORT_FLOOR
 
@@ -59,6 +60,12 @@ def test_shared_constants_agree():
     assert startup_taint.POLICY_ANNOTATION == taint_lease.POLICY_ANNOTATION
     assert startup_taint.SLOT_DURATION == taint_lease.SLOT_DURATION
     assert startup_taint.REMOVED_EVENT == taints.REMOVED_EVENT
+
+
+def test_both_recognise_and_answer_a_refusal_alike():
+    shared = {name: value for name, value in vars(doctor_refusals).items() if name.isupper()}
+
+    assert {name: getattr(refusals, name) for name in shared} == shared
 
 
 @pytest.mark.parametrize(
