@@ -20,9 +20,12 @@ from spegel_gossip.oci.reference import pinned
 from spegel_gossip.probes.login import LoginIdentity
 from unit.endpoint.resolve.scripted import APP, FOUND, WEB
 
+STORED_AT = 10**9
+STORED_AT_MS = 1000 * STORED_AT
+LONG_AGO_MS = 5000
+
 OTHER = Digest.of(b"another image")
-IMAGE = ImageChanged(APP, ROOT, 1e9)
-STORED_AT_MS = 10**12
+IMAGE = ImageChanged(APP, ROOT, STORED_AT)
 PINNED = pinned(APP, ROOT)
 
 
@@ -63,9 +66,9 @@ async def best(node, name=APP):
 async def test_the_stores_records_give_the_origin_or_else_the_mirrors_own(node, sources, sign, origin):
     set_sources(node, sources)
     if sign == "confirmed":
-        node.catalog.confirm(APP, ROOT, 5)
+        node.catalog.confirm(APP, ROOT, LONG_AGO_MS)
     if sign == "saved time":
-        node.catalog.saved_times = {(APP.tag_name, ROOT): 5}
+        node.catalog.saved_times = {(APP.tag_name, ROOT): LONG_AGO_MS}
     image = replace(IMAGE, is_imported=sign == "import label", is_spare=sign == "spare")
 
     assert await node.catalog.origin_in_store(image, was_deferred=sign == "deferred") is origin
@@ -74,9 +77,9 @@ async def test_the_stores_records_give_the_origin_or_else_the_mirrors_own(node, 
 @pytest.mark.parametrize(
     ("name", "candidate"),
     [
-        (APP, Candidate(ROOT, 5)),
-        (APP, Candidate(ROOT, 5, is_presumed=True)),
-        (PINNED, Candidate(ROOT, rank=5)),
+        (APP, Candidate(ROOT, LONG_AGO_MS)),
+        (APP, Candidate(ROOT, LONG_AGO_MS, is_presumed=True)),
+        (PINNED, Candidate(ROOT, rank=LONG_AGO_MS)),
         (PINNED, Candidate(ROOT, rank=RETAGGED_RANK)),
     ],
 )
@@ -97,7 +100,7 @@ async def test_a_copy_keeps_the_origin_and_the_time_of_its_image_when_the_source
 async def test_a_copy_of_an_old_image_does_not_take_the_estimate_of_a_newer_one(start):
     peer, node = start(), start()
     node.facts.elsewhere = peer.facts
-    peer.catalog.publish_estimate(APP, OTHER, 5)
+    peer.catalog.publish_estimate(APP, OTHER, LONG_AGO_MS)
 
     await node.catalog.expect_spare(APP, ROOT)
     peer.facts.clear()
@@ -106,7 +109,8 @@ async def test_a_copy_of_an_old_image_does_not_take_the_estimate_of_a_newer_one(
 
 
 async def test_a_tags_estimate_changes_only_with_its_digest(node):
-    for digest, at_ms, expected in [(ROOT, 5, 5), (ROOT, 6, 5), (OTHER, 7, 7)]:
+    first, second, third = range(LONG_AGO_MS, LONG_AGO_MS + 3)
+    for digest, at_ms, expected in [(ROOT, first, first), (ROOT, second, first), (OTHER, third, third)]:
         node.catalog.publish_estimate(APP, digest, at_ms)
         node.catalog.publish_estimate(PINNED, digest, at_ms)
         assert node.catalog.current(APP, ROOT) == (digest, expected)
@@ -115,7 +119,11 @@ async def test_a_tags_estimate_changes_only_with_its_digest(node):
 
 async def test_a_confirmation_replaces_only_one_that_is_not_newer(node):
     future_ms = 2 * STORED_AT_MS
-    for digest, at_ms, expected in [(ROOT, future_ms, ROOT), (OTHER, 5, ROOT), (OTHER, future_ms, OTHER)]:
+    for digest, at_ms, expected in [
+        (ROOT, future_ms, ROOT),
+        (OTHER, LONG_AGO_MS, ROOT),
+        (OTHER, future_ms, OTHER),
+    ]:
         node.catalog.confirm(APP, digest, at_ms)
         assert (await best(node)).digest == expected
     assert node.catalog.next_version(APP, []) > future_ms
@@ -129,8 +137,8 @@ async def test_a_confirmation_replaces_only_one_that_is_not_newer(node):
         (["tagged", "untagged"], 0, Candidate(ROOT, STORED_AT_MS, is_presumed=True)),
         (["pinned"], 0, Candidate(ROOT, STORED_AT_MS, is_presumed=True)),
         (["spare"], 0, Candidate(ROOT, STORED_AT_MS, is_presumed=True)),
-        ([], 5, Candidate(ROOT, 5)),
-        (["tagged"], 5, Candidate(ROOT, 5, is_presumed=True)),
+        ([], LONG_AGO_MS, Candidate(ROOT, LONG_AGO_MS)),
+        (["tagged"], LONG_AGO_MS, Candidate(ROOT, LONG_AGO_MS, is_presumed=True)),
     ],
 )
 async def test_a_pull_that_the_mirror_missed_is_dated_unless_it_may_be_a_second_tag(
@@ -182,7 +190,7 @@ async def test_an_import_is_offered_only_to_the_machines_that_can_run_it(node, c
 
 async def test_an_import_is_ranked_again_only_when_it_is_imported_again(node):
     ranks = []
-    for updated_at in (1e9, 1e9, 1e9 + 1):
+    for updated_at in (STORED_AT, STORED_AT, STORED_AT + 1):
         await node.resolver.on_content(replace(IMAGE, updated_at=updated_at))
         ranks.append((await best(node, PINNED)).rank)
 
@@ -209,7 +217,7 @@ async def test_only_a_stored_tag_that_the_filters_allow_is_published_until_its_r
         IMAGE,
         replace(IMAGE, name=PINNED),
         replace(IMAGE, name=WEB),
-        ImageChanged(replace(APP, tag="v2"), OTHER, 1e9),
+        ImageChanged(replace(APP, tag="v2"), OTHER, STORED_AT),
     ):
         await node.resolver.on_content(event)
     assert [key.subject for key in node.facts if key.kind is FactKind.HELD] == [str(APP)]
@@ -250,7 +258,7 @@ async def test_only_images_from_before_the_start_are_published_in_the_background
     await node.resolver.on_content(IMAGE)
     assert not node.resolver.is_publishing
 
-    await node.resolver.on_content(ImageChanged(WEB, ROOT, 5))
+    await node.resolver.on_content(ImageChanged(WEB, ROOT, LONG_AGO_MS / 1000))
     assert node.resolver.is_publishing
     await trio.sleep(1)
     assert await node.resolver.scope.allows(WEB, ROOT)
@@ -273,7 +281,7 @@ async def test_a_stored_image_causes_probes_only_if_an_outage_would_need_them(st
     node.result = FOUND
     set_sources(node)
     if case == "copy of an import":
-        node.catalog.adopt(APP, Candidate(ROOT, rank=5))
+        node.catalog.adopt(APP, Candidate(ROOT, rank=LONG_AGO_MS))
     if case == "image layout":
         set_sources(node, None)
 

@@ -6,7 +6,7 @@ import pytest
 
 from spegel_gossip.endpoint.resolve.decision import Action, Need, Origin, Situation, decide
 from spegel_gossip.endpoint.resolve.outages.evidence import MEMORY, TEST_INTERVAL
-from spegel_gossip.ledger.attempts import Probed
+from spegel_gossip.ledger.attempts import RETRY_AFTER, Probed
 from spegel_gossip.oci.resolve_policy import ResolvePolicy
 from spegel_gossip.probes.results import NO_RESULT, Contact
 from unit.endpoint.resolve.scripted import (
@@ -30,7 +30,7 @@ FIRST = Situation(
     has_manifest=True,
     is_proved=True,
 )
-RETRY = replace(FIRST, failed_ago=10.0)
+RETRY = replace(FIRST, failed_ago=RETRY_AFTER)
 NEW_IMAGE = replace(FIRST, origin=Origin.ABSENT)
 IMPORT = replace(FIRST, origin=Origin.IMPORTED)
 RETAG = replace(FIRST, origin=Origin.RETAGGED)
@@ -42,8 +42,8 @@ DECISIONS = {
     Need.CHECK: {
         "a first attempt": FIRST,
         "an old failure of a probe": replace(FIRST, earlier=ERROR),
-        "a new image, even on a retry": replace(NEW_IMAGE, failed_ago=10.0, is_suspect=True),
-        "a failure before a recovery": replace(RETRY, recovered_ago=5.0),
+        "a new image, even on a retry": replace(NEW_IMAGE, failed_ago=RETRY_AFTER, is_suspect=True),
+        "a failure before a recovery": replace(RETRY, recovered_ago=RETRY_AFTER / 2),
         "a failure after an answered probe": replace(RETRY, failed_beside=Probed.ANSWER),
     },
     Need.PROBE: {
@@ -69,7 +69,7 @@ DECISIONS = {
         "an answered check": replace(FIRST, check=DENIED),
         "an answered probe": replace(FIRST, probe=DENIED),
         "a login that works": replace(RETRY, probe=FOUND, is_login_tested=True),
-        "a retag of a private name": replace(RETAG, failed_ago=10.0, probe=DENIED),
+        "a retag of a private name": replace(RETAG, failed_ago=RETRY_AFTER, probe=DENIED),
         "a stalled check": replace(HANGING, may_hang=False),
         "a stalled check for a new image": replace(HANGING, origin=Origin.ABSENT),
         "a host that has always been silent": replace(HANGING, furthest=Contact.CONNECTED),
@@ -136,7 +136,7 @@ def test_an_attempt_records_whether_its_probe_was_answered_or_could_not_connect(
 @pytest.mark.parametrize(
     ("changes", "key", "words"),
     [
-        ({"failed_ago": 10.0}, "attempt", "retry"),
+        ({"failed_ago": RETRY_AFTER}, "attempt", "retry"),
         ({"is_declared_down": True}, "registry", "declared"),
         ({"are_probes_blocked": True}, "probes", "blocked"),
         ({"has_grant": True}, "login", "known"),

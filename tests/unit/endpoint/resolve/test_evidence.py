@@ -100,11 +100,12 @@ def test_a_response_ends_only_the_runs_at_the_places_that_it_has_passed(
     failure, response, repository, is_broken
 ):
     evidence, run = failing(failure)
+    earlier, responded_at, now = 1, 2, 3
 
-    evidence.responded(response, ResolveStep.CONNECTION, repository, 2)
+    evidence.responded(response, ResolveStep.CONNECTION, repository, responded_at)
 
-    assert run.is_broken == is_broken == (evidence.open(failure, "app", 1, 3) is None)
-    assert (evidence.open(failure, "app", 2, 3) is run) != is_broken
+    assert run.is_broken == is_broken == (evidence.open(failure, "app", earlier, now) is None)
+    assert (evidence.open(failure, "app", responded_at, now) is run) != is_broken
 
 
 @pytest.mark.parametrize(
@@ -177,13 +178,14 @@ def test_probes_are_blocked_from_a_test_that_gets_further_until_a_probe_does_too
 
     evidence.probed(REFUSED, "app", 0, 0)
     evidence.blocked(0, 0)
-    evidence.probed(ERROR, "app", 1, 1)
-    evidence.pulled("app", 2, has_cache=False)
-    assert [evidence.may_probes_prove(now) for now in (2, MEMORY)] == [False, True]
-    assert evidence.failure_of("app", 2)
+    probed_at, pulled_at, later = 1, 2, 3
+    evidence.probed(ERROR, "app", probed_at, probed_at)
+    evidence.pulled("app", pulled_at, has_cache=False)
+    assert [evidence.may_probes_prove(now) for now in (pulled_at, MEMORY)] == [False, True]
+    assert evidence.failure_of("app", pulled_at)
 
-    evidence.probed(TOKEN_ERROR, "app", 3, 3)
-    assert evidence.may_probes_prove(3)
+    evidence.probed(TOKEN_ERROR, "app", later, later)
+    assert evidence.may_probes_prove(later)
 
 
 @pytest.mark.parametrize(

@@ -26,6 +26,8 @@ from unit.endpoint.resolve.scripted import (
     changed,
 )
 
+SLOW_TEST_SECONDS = 7
+SLOW_ERROR = changed(ERROR, step_seconds=3)
 SLOW_MANIFEST_ERROR = changed(MANIFEST_ERROR, step_seconds=5)
 
 
@@ -85,7 +87,7 @@ async def test_a_failure_with_unknown_hosts_gets_no_proof(node, prove):
 
 
 @pytest.mark.parametrize("opinion", [Opinion.UNSURE, Opinion.GOT_FURTHER])
-@pytest.mark.parametrize("failure", [ERROR, DROPPED, changed(ERROR, step_seconds=3)])
+@pytest.mark.parametrize("failure", [ERROR, DROPPED, SLOW_ERROR])
 async def test_one_test_that_does_not_fail_refutes_the_outage_for_the_next_pulls_too(
     node, prove, failure, opinion
 ):
@@ -107,7 +109,7 @@ async def test_a_test_that_fails_in_a_new_way_does_not_renew_a_proof_alone(node,
 
 
 async def test_a_proof_waits_for_probes_that_outlast_its_tests(node, prove):
-    assert await prove(await node.observe(changed(ERROR, step_seconds=3)))
+    assert await prove(await node.observe(SLOW_ERROR))
 
 
 async def test_probes_replace_the_tests_that_containerd_cannot_make(node, prove):
@@ -129,11 +131,12 @@ async def test_a_registry_that_may_only_be_slow_gets_its_probes_slowly(node, pro
     probe = node.probes.start(APP, ProbeKind.RESOLVE)
     await trio.sleep(1)
 
-    with trio.move_on_after(2.5 * STALL_SPACING):
-        node.containerd.test_seconds = 8
+    spacings = 2
+    with trio.move_on_after((spacings + 0.5) * STALL_SPACING):
+        node.containerd.test_seconds = SLOW_TEST_SECONDS
         await prove(probe)
 
-    assert (len(node.sent), node.containerd.tests) == (3, TESTS_FOR_PROOF)
+    assert (len(node.sent), node.containerd.tests) == (1 + spacings, TESTS_FOR_PROOF)
 
 
 @pytest.mark.parametrize(
@@ -142,7 +145,7 @@ async def test_a_registry_that_may_only_be_slow_gets_its_probes_slowly(node, pro
 async def test_only_the_prompt_errors_of_repositories_take_turns(node, prove, failure, must_wait):
     names = [replace(APP, repository=f"other{number}") for number in range(MAX_PROMPT_PROOFS)]
     others = [await node.observe(MANIFEST_ERROR, name) for name in names]
-    node.containerd.test_seconds = 7
+    node.containerd.test_seconds = SLOW_TEST_SECONDS
 
     async with trio.open_nursery() as pulls:
         for probe in others:

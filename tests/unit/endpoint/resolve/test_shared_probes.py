@@ -53,7 +53,11 @@ async def test_a_probe_is_shared_only_with_the_same_request_and_only_at_its_star
     ]
     await trio.sleep(SHARE_WITHIN)
 
-    assert len({check, probe, *others, start(APP, ProbeKind.RESOLVE)}) == 7
+    started = [check, probe, *others, start(APP, ProbeKind.RESOLVE)]
+    assert len(set(started)) == len(started)
+
+
+AFTER_ANY_TIMEOUT = 30
 
 
 @pytest.mark.parametrize(
@@ -62,10 +66,10 @@ async def test_a_probe_is_shared_only_with_the_same_request_and_only_at_its_star
         (SILENT, None, CHECK_PATIENCE / 2, []),
         (SILENT, None, CHECK_PATIENCE, [APP]),
         (SILENT, SILENT, CHECK_PATIENCE, []),
-        (SILENT, None, 30, [APP]),
-        (DROPPED, None, 30, [APP, WEB]),
-        (ERROR, None, 30, []),
-        (changed(FOUND, step_seconds=CHECK_PATIENCE), None, 30, [APP]),
+        (SILENT, None, AFTER_ANY_TIMEOUT, [APP]),
+        (DROPPED, None, AFTER_ANY_TIMEOUT, [APP, WEB]),
+        (ERROR, None, AFTER_ANY_TIMEOUT, []),
+        (changed(FOUND, step_seconds=CHECK_PATIENCE), None, AFTER_ANY_TIMEOUT, [APP]),
     ],
 )
 async def test_a_slow_probe_marks_only_the_names_that_would_wait_at_the_same_place(
@@ -157,13 +161,19 @@ async def test_a_node_keeps_what_a_peers_probes_have_reached_at_the_hosts_in_use
     assert node.probes.reachability.contact(REGISTRY, latest) is contact
 
 
-@pytest.mark.parametrize(("result", "blocked_at_ms"), [(REFUSED, 2), (ERROR, 1), (TOKEN_ERROR, 0)])
+NEVER_BLOCKED, PEER_BLOCKED_AT, NODE_BLOCKED_AT = range(3)
+
+
+@pytest.mark.parametrize(
+    ("result", "blocked_at_ms"),
+    [(REFUSED, NODE_BLOCKED_AT), (ERROR, PEER_BLOCKED_AT), (TOKEN_ERROR, NEVER_BLOCKED)],
+)
 async def test_a_connection_withdraws_own_blocked_probes_and_a_response_overrules_a_peers(
     start, result, blocked_at_ms
 ):
     node = start(is_reached=False)
-    node.facts.elsewhere[FactKey(FactKind.PROBES_BLOCKED, REGISTRY)] = Fact(1)
-    node.probes.reachability.record_blocked(REGISTRY, 2)
+    node.facts.elsewhere[FactKey(FactKind.PROBES_BLOCKED, REGISTRY)] = Fact(PEER_BLOCKED_AT)
+    node.probes.reachability.record_blocked(REGISTRY, NODE_BLOCKED_AT)
 
     await node.observe(result)
 
@@ -184,8 +194,9 @@ async def test_a_connection_withdraws_own_blocked_probes_and_a_response_overrule
 async def test_the_latest_answer_decides_whatever_its_clock_says(node, results, is_public, is_listed):
     access = node.probes.access
     for number, result in enumerate(results):
-        await access.record_visibility(APP, result, 100 - number)
-        await access.record_listing(APP, result, 100 - number)
+        ever_earlier_ms = 100 - number
+        await access.record_visibility(APP, result, ever_earlier_ms)
+        await access.record_listing(APP, result, ever_earlier_ms)
 
     assert (await access.is_public(APP), await access.is_listed(APP)) == (is_public, is_listed)
 
@@ -216,8 +227,9 @@ async def surveys_after_a_pull(node):
 )
 async def test_pulls_cause_one_survey_in_each_interval(node, result, probes, interval_ms):
     node.result = result
+    margin = 5
 
-    for pause, expected in [(0, probes), (interval_ms / 1000 - 5, 0), (5, probes)]:
+    for pause, expected in [(0, probes), (interval_ms / 1000 - margin, 0), (margin, probes)]:
         await trio.sleep(pause)
         assert await surveys_after_a_pull(node) == expected
 
