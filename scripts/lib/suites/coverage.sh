@@ -54,7 +54,9 @@ measure() {
     shift
     # shellcheck disable=SC2046 # a list of patterns
     [ $# -gt 0 ] || set -- $(echo " $tests" | sed 's| | tests/|g')
-    "$venv/bin/coverage" run --include "$(echo "spegel_gossip/$sources" | sed 's| |,spegel_gossip/|g')" \
+    # The tests of the copies run worker threads as greenlets.
+    "$venv/bin/coverage" run --concurrency thread,greenlet \
+        --include "$(echo "spegel_gossip/$sources" | sed 's| |,spegel_gossip/|g')" \
         -m pytest -q -m "not slow and not matrix" "$@"
     # Without their names, the report would omit the files that no test imports.
     # shellcheck disable=SC2046

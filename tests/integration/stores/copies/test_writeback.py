@@ -2,6 +2,7 @@
 
 import errno
 import os
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -102,3 +103,39 @@ async def test_only_data_that_cannot_be_opened_needs_a_flush_of_a_whole_journall
     await flush.write_data(extracted)
 
     assert await flush.commit_metadata() == is_flushed
+
+
+@pytest.mark.parametrize(
+    ("kind", "journal_task", "has_journal"),
+    [("xfs", "", True), ("ext4", "123\n", True), ("ext4", "<none>\n", False), ("zfs", "", False)],
+)
+def test_only_xfs_and_journalled_ext4_are_trusted_to_commit_all_metadata_at_once(
+    tmp_path, kind, journal_task, has_journal
+):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(writeback, "file_system_type", lambda _device: kind)
+        patch.setattr(Path, "readlink", lambda _path: Path("sda1"))
+        patch.setattr(Path, "read_text", lambda _path: journal_task)
+
+        assert writeback.has_journal(tmp_path) == has_journal
+
+
+@pytest.mark.parametrize(("refused", "is_complete"), [("empty", True), ("data", False)])
+async def test_a_transaction_of_btrfs_covers_forbidden_files_only_if_they_are_empty(
+    tmp_path, monkeypatch, refused, is_complete
+):
+    (tmp_path / "empty").touch()
+    (tmp_path / "data").write_bytes(b"x")
+    refuse_to_open(monkeypatch, refused, errno.EACCES)
+    monkeypatch.setattr(writeback, "fcntl", SimpleNamespace(ioctl=lambda *_: b""))
+
+    covered = await trio.to_thread.run_sync(writeback.flush_tree, tmp_path)
+
+    assert covered.is_complete == is_complete
+
+
+def test_an_error_of_the_kernel_is_raised():
+    no_descriptor = -1
+
+    with pytest.raises(OSError, match=os.strerror(errno.EBADF)):
+        writeback.flush_file_system(no_descriptor)
