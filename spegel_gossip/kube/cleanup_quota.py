@@ -1,7 +1,7 @@
 """Lets the uninstall finish within a quota that the mirrors had used up. Every call blocks.
 
 The uninstall needs one pod more than the mirrors did: a pod on each node, and the pod of the Job that Helm
-waits for. If the quota refuses the Job's pod, the pod of one cleaned node *stands in*: it waits for the other
+waits for. If the quota refuses the Job's pod, the pod of one node *stands in*: it waits for the other
 nodes, records the result and completes the Job. If the quota refuses a node's pod instead, the Job gives up
 its own pod, which leads to the first case.
 
@@ -25,6 +25,16 @@ FIRST_STAND_IN_INTERVAL = 4.0
 LONGEST_STAND_IN_INTERVAL = 20.0
 COMPLETION_ATTEMPTS = 10
 
+DELAY_PER_PLACE = 2.0
+"""Extra seconds between a pod's DNS lookups, for each pod that would stand in before it.
+
+Each response lists every pod, which is expensive for the DNS server. With this delay, the cluster's rate of
+lookups grows only with the logarithm of its size, and the next pods in line still take over quickly.
+"""
+
+UNLISTED_INTERVAL = 60.0
+"""Seconds until the next lookup if DNS failed or lacked this pod, so that the cluster's size is unknown."""
+
 
 @dataclass(frozen=True, slots=True)
 class RefusedPods:
@@ -47,14 +57,24 @@ def wait_for_turn(
 ) -> None:
     """Return once this node's pod must stand in for the Job, which is usually never.
 
-    Only the cleaned pod with the lowest address asks the API server.
+    Only one pod asks the API server: the cleaned pod with the lowest address. If no pod is cleaned, the pod
+    with the lowest address asks.
     """
-    for attempt in itertools.count():
-        time.sleep(backoff(attempt, first=FIRST_STAND_IN_INTERVAL, longest=LONGEST_STAND_IN_INTERVAL))  # noqa: TID251 - no event loop
-        if next(filter(is_cleaned, sorted(resolve())), None) == own_address:
+    interval = FIRST_STAND_IN_INTERVAL
+    for attempt in itertools.count(1):
+        time.sleep(interval)  # noqa: TID251 - no event loop
+        addresses = sorted(resolve())
+        if own_address not in addresses:
+            interval = UNLISTED_INTERVAL
+            continue
+        first = next(filter(is_cleaned, addresses), addresses[0])
+        if first == own_address:
             with suppress(SpegelGossipError):
                 if needs_stand_in():
                     return
+        places = abs(addresses.index(own_address) - addresses.index(first))
+        interval = backoff(attempt, first=FIRST_STAND_IN_INTERVAL, longest=LONGEST_STAND_IN_INTERVAL)
+        interval += places * DELAY_PER_PLACE
 
 
 def complete_with_retries(complete_job: Callable[[], None], report: PrintLine) -> None:

@@ -57,6 +57,40 @@ def test_only_the_first_cleaned_pod_asks_whether_to_stand_in_and_it_outlasts_err
     assert listings == answers == []
 
 
+class UninstallEndedError(Exception):
+    pass
+
+
+@pytest.mark.parametrize("listed", [1000, 10, 0], ids=["current", "stale", "failing"])
+def test_a_thousand_pods_make_at_most_twenty_lookups_a_second(monkeypatch, listed):
+    addresses = [f"pod-{number:03}" for number in range(1000)]
+    seconds = 120
+    lookups = 0
+
+    def resolve():
+        nonlocal lookups
+        if cleanup_quota.time.monotonic() > seconds:
+            raise UninstallEndedError
+        lookups += 1
+        return addresses[:listed]
+
+    for address in addresses:
+        monkeypatch.setattr(cleanup_quota, "time", SleepingTime())
+        with pytest.raises(UninstallEndedError):
+            wait_for_turn(address, resolve, bool, lambda: False)
+
+    assert lookups <= 20 * seconds
+
+
+@pytest.mark.parametrize(("own", "cleaned"), [(0, []), (0, [0, 1]), (700, [700, 701])])
+def test_a_pod_stands_in_after_one_lookup_however_many_nodes_fail_their_cleanup(own, cleaned):
+    listings = [[f"{number:03}" for number in range(1000)]]
+
+    wait_for_turn(f"{own:03}", listings.pop, lambda address: int(address) in cleaned, lambda: True)
+
+    assert listings == []
+
+
 def test_nodes_that_dns_does_not_list_are_not_simply_called_unclean(capsys):
     pods = [CleanupPod("n1", frozenset(["a"]), is_started=True)]
 
