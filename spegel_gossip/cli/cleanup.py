@@ -2,7 +2,7 @@
 
 The hook starts a DaemonSet. Each of its pods cleans one node and then opens a TCP port. A Job finds the pods
 through a headless Service and waits until every port is open. This tells Helm when cleanup is done, even
-without access to the API server.
+without access to the API server. While a step fails, the port stays closed, so the Job names that node.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from functools import partial
 from pathlib import Path
@@ -41,6 +41,9 @@ CONTAINERD_SETTINGS = ("containerd_address", "containerd_namespace")
 
 ROUND_INTERVAL = 2.0
 """Seconds between checks for a mirror that is still running."""
+
+RETRY_INTERVAL = 10.0
+"""Seconds until a pod repeats a cleanup in which a step failed."""
 
 
 @click.group("cleanup")
@@ -126,33 +129,66 @@ def cleanup_node(
         )
     state_dir = values["state_dir"]
     admin_socket = admin_socket_path(values["admin_socket"], state_dir)
+    steps: list[Callable[[], None]] = []
+    if not keep_declarations:
+        steps.append(partial(_end_declarations, state_dir))
+    if remove_hosts:
+        steps.append(partial(_restore_hosts, values))
+    steps.append(partial(_remove_data, values, admin_socket, content=remove_content, state=remove_state))
+    is_clean = _run_steps(steps, admin_socket)
+    if address is None:
+        if not is_clean:
+            raise SpegelGossipError("cleanup is incomplete: fix the errors above, and run it again")
+        print_line("cleanup is done")
+        return
+    if stand_in:
+        begin_stand_in(stand_in, address.host)
+    while not is_clean:
+        print_line(f"cleanup is incomplete; trying again in {RETRY_INTERVAL:g} s")
+        time.sleep(RETRY_INTERVAL)  # noqa: TID251 - no event loop here
+        is_clean = _run_steps(steps, admin_socket)
+    _answer(address)
+
+
+def _run_steps(steps: Sequence[Callable[[], None]], admin_socket: Path) -> bool:
+    """Run every step, even after a failure. Return whether all of them succeeded."""
     # A mirror that is still running would write its entries, labels and state again.
     while has_listener(admin_socket):
         time.sleep(ROUND_INTERVAL)  # noqa: TID251 - no event loop here
-    if not keep_declarations:
-        for ended in end_saved_declarations(state_dir):
-            print_line(f"ended: {' '.join(ended.topic).strip()}")
-    if remove_hosts:
-        remove_and_report(hosts_config(values))
-    if remove_content:
-        containerd = values["containerd_address"]
-        if exists(containerd):
-            _release_content(values, state_dir)
-        else:
-            # Do not fail: a Helm release that was installed with the wrong paths must still uninstall.
-            print_line(
-                f"containerd's socket {containerd} does not exist, so the layers and images kept "
-                "for the mirror were not removed: check --containerd-address",
-                err=True,
-            )
-    if remove_state:
-        remove_state_files(state_dir, admin_socket)
-    if address is None:
-        print_line("cleanup is done")
-    else:
-        if stand_in:
-            begin_stand_in(stand_in, address.host)
-        _answer(address)
+    is_clean = True
+    for step in steps:
+        try:
+            step()
+        except (SpegelGossipError, OSError) as exc:
+            print_line(exc, err=True)
+            is_clean = False
+    return is_clean
+
+
+def _end_declarations(state_dir: Path) -> None:
+    for ended in end_saved_declarations(state_dir):
+        print_line(f"ended: {' '.join(ended.topic).strip()}")
+
+
+def _restore_hosts(values: Mapping[str, Any]) -> None:
+    if not remove_and_report(hosts_config(values)):
+        raise SpegelGossipError(f"{values['hosts_dir']} is not fully restored: correct the files named above")
+
+
+def _remove_data(values: Mapping[str, Any], admin_socket: Path, *, content: bool, state: bool) -> None:
+    """This is one step, because another attempt to remove the content needs the state's pull journal."""
+    containerd = values["containerd_address"]
+    if content and exists(containerd):
+        _release_content(values, values["state_dir"])
+    elif content:
+        # Do not fail: a Helm release that was installed with the wrong paths must still uninstall.
+        print_line(
+            f"containerd's socket {containerd} does not exist, so the layers and images kept "
+            "for the mirror were not removed: check --containerd-address",
+            err=True,
+        )
+    if state:
+        remove_state_files(values["state_dir"], admin_socket)
 
 
 def _answer(address: Address) -> NoReturn:

@@ -1,7 +1,9 @@
 """The install and the uninstall under a company's rules, with a quota and a DNS domain of its own."""
 
 import json
+import shutil
 import sys
+from functools import partial
 
 import pytest
 import yaml
@@ -82,6 +84,7 @@ def test_the_installer_doctor_and_the_uninstall_work_when_the_mirrors_fill_the_q
 
     assert "still pulls images" in output
     assert "exceeded quota: team" in output
+    assert r"\n" not in output
     for said in ("a LimitRange in namespace", "AlwaysPullImages", "cluster.key.existingSecret sets"):
         assert said in output
         assert said in str(findings)
@@ -128,3 +131,22 @@ def test_a_quota_with_too_few_pods_for_the_nodes_is_named(company, release, valu
 
     assert "exceeded quota: team" in result(company)
     release.wait_gone()
+
+
+@pytest.mark.parametrize("count", [1, NODES])
+def test_nodes_that_cannot_restore_a_hosts_file_are_named_within_a_full_quota(
+    company, release, values, request, count
+):
+    set_quota(company, {"pods": NODES})
+    release.install("cleanup.timeoutSeconds=30", file=values)
+    damaged = company.nodes[:count]
+    for node in damaged:
+        folder = node.machine.path(node.runtime.hosts) / "damaged.test"
+        folder.mkdir()
+        request.addfinalizer(partial(shutil.rmtree, folder))
+        (folder / "hosts.toml").write_text('[host."http://127.0.0.1:29500"]\ncapabilities = [\n')
+
+    release.uninstall()
+
+    assert f"may still name the mirror: {', '.join(node.name for node in damaged)}\n" in result(company)
+    assert not any(list(node.machine.path(ADMIN_SOCKET.parent).iterdir()) for node in company.nodes)

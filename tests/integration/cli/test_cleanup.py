@@ -9,8 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from fakes.virtual_time import SleepingTime
 from lab.ports import free_port
 from lab.process import wait_until
+from spegel_gossip.cli import cleanup
 from spegel_gossip.cli.main import run_cli
 from spegel_gossip.cli.output import print_line
 from spegel_gossip.kube.daemonset import wait_for_deletion
@@ -72,6 +74,40 @@ def test_cleanup_changes_nothing_while_a_mirror_runs(tmp_path: Path) -> None:
         admin.close()
 
         wait_until(lambda: not [*certs.iterdir(), *state.iterdir()], what="the node to be cleaned")
+
+
+@pytest.fixture
+def damaged_hosts(tmp_path):
+    """A hosts.toml that lists the mirror without markers, and that the mirror refuses to edit."""
+    handler = signal.getsignal(signal.SIGTERM)
+    file = tmp_path / "certs.d" / "registry.test" / "hosts.toml"
+    file.parent.mkdir(parents=True)
+    file.write_text('[host."http://127.0.0.1:29500"]\ncapabilities = [\n')
+    yield file
+    signal.signal(signal.SIGTERM, handler)
+
+
+@pytest.mark.parametrize("directory", ["certs.d", "missing"])
+def test_a_failed_step_fails_the_cleanup_after_the_other_steps(tmp_path, damaged_hosts, directory):
+    (tmp_path / "members.json").write_text("1")
+    where = [f"--hosts-dir={tmp_path / directory}", f"--state-dir={tmp_path}"]
+
+    assert run_cli(["cleanup", "node", *where, "--remove-state"]) == 1
+    assert not (tmp_path / "members.json").exists()
+
+
+def test_a_node_answers_only_once_its_hosts_file_is_restored(tmp_path, damaged_hosts, monkeypatch):
+    def repair():
+        damaged_hosts.write_text(damaged_hosts.read_text() + '"pull", "resolve"]\noverride_path = false\n')
+
+    monkeypatch.setattr(cleanup, "time", SleepingTime(on_sleep=repair))
+    where = [f"--hosts-dir={tmp_path}/certs.d", f"--state-dir={tmp_path}"]
+
+    # The taken port ends the command at the moment when it would answer.
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        run_cli(["cleanup", "node", *where, f"--answer=127.0.0.1:{taken.getsockname()[1]}"])
+
+    assert not any("29500" in file.read_text() for file in tmp_path.rglob("hosts.toml"))
 
 
 def test_only_the_daemonsets_deletion_ends_the_wait(monkeypatch):
