@@ -26,8 +26,8 @@ MIRROR_SELECTOR = (
 COMMAND_LABEL = "spegel-gossip/installer"
 """Marks the pods that run one command, which an interrupted run can leave behind."""
 
-REFUSED = "cannot be created"
-"""Begins the error of a pod that the API server did not admit."""
+REFUSED = "was refused"
+"""Begins the error of a pod that the API server did not admit, or that the kubelet rejected or evicted."""
 
 _COMMAND = "command"
 
@@ -127,9 +127,20 @@ def command_pod(mirror: Pod, node: str, container: Mapping[str, Any]) -> Pod:
 
 
 def run_pod(cluster: Cluster, mirror: Pod, node: str, container: Mapping[str, Any]) -> str:
-    """Run a `command_pod`. Return its error, or ""."""
+    """Run a `command_pod`. Return its error, or "".
+
+    A policy may require the mirror's `resources`, but a full node has room only for a pod without them.
+    """
+    error = _run_once(cluster, command_pod(mirror, node, container))
+    if not error.startswith(REFUSED):
+        return error
+    second_error = _run_once(cluster, command_pod(mirror, node, {**container, "resources": {}}))
+    return error if second_error.startswith(REFUSED) else second_error
+
+
+def _run_once(cluster: Cluster, manifest: Pod) -> str:
     try:
-        pod = cluster.create(command_pod(mirror, node, container))
+        pod = cluster.create(manifest)
     except click.ClickException as exc:
         return f"{REFUSED}: {exc.message}"
     try:
@@ -146,10 +157,14 @@ def _wait_for_pod(cluster: Cluster, name: str) -> str:
             pod = query(*cluster.kubectl_argv("get", "pod", name, "--output=json"))
             if _has_succeeded(pod):
                 return ""
+            status = pod["status"]
+            # A container's own failure gives the pod no reason.
+            if status["phase"] == "Failed" and status.get("reason"):
+                return f"{REFUSED}: {status['reason']}: {status.get('message')}"
             for failure in failures([pod]):
                 return failure.reason
-            if pod["status"]["phase"] == "Failed":
-                return f"failed: {pod['status'].get('message')}"
+            if status["phase"] == "Failed":
+                return f"failed: {status.get('message')}"
     return f"did not finish within {POD_TIMEOUT:.0f} s"
 
 

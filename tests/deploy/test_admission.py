@@ -105,6 +105,30 @@ def test_the_installer_does_not_wait_for_a_sidecar(pods, monkeypatch):
     assert installer_pods.run_pod(Cluster("", "", ""), pods["mirror"], "n1", {}) == ""
 
 
+@pytest.mark.parametrize("reason", ["OutOfcpu", "OutOfpods", "Evicted"])
+def test_a_pod_that_the_kubelet_rejects_runs_without_requests_or_counts_as_refused(pods, monkeypatch, reason):
+    created = []
+
+    def create(_, pod):
+        created.append(pod["spec"]["containers"][0])
+        return {"metadata": {"name": "a"}}
+
+    def kubectl_argv(*_):
+        fits = reason == "OutOfcpu" and not created[-1]["resources"]
+        status = {"phase": "Succeeded"} if fits else {"phase": "Failed", "reason": reason}
+        state = {"terminated": {"exitCode": 0 if fits else 137}}
+        status["containerStatuses"] = [{"name": "command", "state": state}]
+        return ["echo", json.dumps({"metadata": {"name": "a"}, "spec": {}, "status": status})]
+
+    monkeypatch.setattr(Cluster, "create", create)
+    monkeypatch.setattr(Cluster, "kubectl_argv", kubectl_argv)
+    monkeypatch.setattr(installer_pods, "POLL_INTERVAL", 0)
+
+    error = installer_pods.run_pod(Cluster("", "", ""), pods["mirror"], "n1", {})
+
+    assert error.partition(":")[0] == ("" if reason == "OutOfcpu" else installer_pods.REFUSED)
+
+
 def test_a_test_pod_that_the_quota_refuses_does_not_end_the_trial(pods, monkeypatch, capsys):
     monkeypatch.setattr(trial, "render_mirror", lambda *_: pods["mirror"])
     monkeypatch.setattr(trial, "roll_out", lambda *_: None)
