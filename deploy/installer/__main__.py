@@ -5,15 +5,17 @@ from __future__ import annotations
 import json
 import tempfile
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import click
 
-from installer import CHART, RELEASE, step
+from installer import CHART, RELEASE, Node, step
 from installer.check import check_release, print_next_steps
 from installer.cluster import Cluster, ignore_preferences
 from installer.disk import floor_options, without_raised_floor
-from installer.dry_run import check_admission
+from installer.dry_run import check_admission, skipping_if_forbidden
 from installer.image import build_image, parse_repository, push_image
 from installer.image_values import image_options, pull_repository
 from installer.naming import name_options
@@ -31,11 +33,13 @@ from installer.release import installed_values, mirror_of, render_mirror, render
 from installer.rollout import roll_out
 from installer.trial import confinement, forget_trials, is_trial, trial_node, try_on_one_node, without_trial
 from installer.values import (
-    check_namespace_values,
     check_settings,
+    chosen_hints_options,
     detect_values,
+    namespace_options,
     parse_given_values,
     seed_hint_values,
+    value_options,
     without_empty_sections,
 )
 from spegel_gossip.cli.output import Duration, print_line
@@ -77,8 +81,10 @@ def install(
     step(str(cluster))
     cluster.log_in()  # first, because a kuberc can forbid the program that logs in
     ignore_preferences()
-    all_nodes = cluster.nodes()
-    kept_values = installed_values(cluster)
+    known_nodes, kept_values = _read_cluster(cluster, is_dry_run=dry_run)
+    all_nodes = known_nodes or []
+    if override := (kept_values or {}).get("namespaceOverride"):
+        cluster = replace(cluster, namespace=override, release_namespace=namespace)
     is_first = kept_values is None or is_trial(kept_values)
 
     with tempfile.TemporaryDirectory() as directory:
@@ -92,30 +98,34 @@ def install(
             for number, file in enumerate(values)
         ]
 
-        options = [f"--values={file}" for file in given]
-        options += [f"--{name.replace('_', '-')}={one}" for name in settings for one in settings[name]]
+        flags = [f"--{name.replace('_', '-')}={one}" for name in settings for one in settings[name]]
+        given_values = parse_given_values(value_options(given, flags))
+        flags += namespace_options(cluster.namespace, given=given_values, installed=kept)
 
         def chart_with(*base: str | Path) -> list[str]:
-            return [RELEASE, str(CHART), *(f"--values={file}" for file in [suggested, *base]), *options]
+            return [RELEASE, str(CHART), *value_options([suggested, *base, *given], flags)]
 
         with_raised = render_mirror(cluster, chart_with(installed))
-        given_values = parse_given_values(options)
-        check_namespace_values(given_values, namespace)
-        pulled_from = pull_repository(repository, given=given_values, installed=kept)
+        pulled_from = pull_repository(
+            repository, given=given_values, flags=parse_given_values(flags), installed=kept
+        )
         installed.write_text(json.dumps(without_raised_floor(kept), ensure_ascii=False), "utf-8")
         selector = with_raised["spec"]["nodeSelector"]
         selected = selected_nodes(all_nodes, selector)
-        if not selected:
+        if all_nodes and not selected:
             print_line(f"warning: no node has the labels {json.dumps(selector)}: label some", err=True)
         # If no node is selected yet, the others still show the platform.
-        nodes = supported_nodes(selected or all_nodes)
+        nodes = [] if known_nodes is None else supported_nodes(selected or all_nodes)
         mirror_nodes = nodes if selected else []
         detected = platform or detect_platform(nodes)
         # Later files win: the release's values override a detected platform, but not a chosen one.
         base = [installed, PLATFORMS[platform]] if platform else [PLATFORMS[detected], installed]
         hints = Path(directory, "hints.yaml")
-        hints.write_text(json.dumps(seed_hint_values(mirror_nodes, kept_values or {})))
+        hint_values = seed_hint_values(mirror_nodes, kept)
+        hints.write_text(json.dumps(hint_values))
         chart = chart_with(*base, hints)
+        if given_values.get("daemonsetAnnotations") == {}:
+            chart += chosen_hints_options(hint_values or kept)
         release = render_release(cluster, chart)
         mirror = mirror_of(release)
         check_settings(mirror)
@@ -133,14 +143,14 @@ def install(
             step("zoneFromNode is on: each mirror reads its Node's zone, and prefers peers in that zone")
         if dry_run:
             chart += image_options(pushed_to=repository, repository=pulled_from, tag=__version__)
-            check_admission(cluster, chart)
+            check_admission(cluster, chart, is_upgrade=kept_values is not None)
             action = "install" if kept_values is None else "upgrade"
-            step(f"dry run: would push {repository}, and {action} the chart in namespace {namespace}")
+            step(f"dry run: would push {repository}, and {action} the chart in namespace {cluster.namespace}")
             return
 
         archives = {name: build_image(name) for name in architectures}
         tag = push_image(archives, repository, plain_http=plain_http)
-        step(f"installing the chart in namespace {namespace}")
+        step(f"installing the chart in namespace {cluster.namespace}")
         cluster.prepare_namespace()
         cluster.delete_pods(f"--selector={COMMAND_LABEL}")
         chart += image_options(pushed_to=repository, repository=pulled_from, tag=tag)
@@ -160,6 +170,17 @@ def install(
     step("spegel-gossip is installed")
     print_next_steps(context)
     print_new_nodes(cluster, release)
+
+
+def _read_cluster(cluster: Cluster, *, is_dry_run: bool) -> tuple[list[Node] | None, dict[str, Any] | None]:
+    """Return the nodes, and the values of the release if it exists. A dry run may get neither."""
+    nodes = None
+    values = None
+    with skipping_if_forbidden("the nodes and their platform", is_dry_run=is_dry_run):
+        nodes = cluster.nodes()
+    with skipping_if_forbidden("whether a release exists, and its values", is_dry_run=is_dry_run):
+        values = installed_values(cluster)
+    return nodes, values
 
 
 if __name__ == "__main__":

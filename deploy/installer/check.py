@@ -1,6 +1,5 @@
 """The installer's last step: the mirrors check the cluster, and the user learns how to do that."""
 
-import json
 import shlex
 import shutil
 import subprocess
@@ -13,11 +12,10 @@ import click
 import yaml
 
 from installer import RELEASE, ROOT, Node, Pod, step
-from installer.cluster import Cluster, query, run
+from installer.admission import TEST_CONTAINER, helm_test_obstacle, print_admission_warnings, submit
+from installer.cluster import Cluster, run
 from installer.nodes import is_ready
 from installer.pods import MIRROR_SELECTOR, doctor, doctor_argv, node_of
-from kubectl_spegel_gossip.admission import OPT_OUT, admission_warnings
-from kubectl_spegel_gossip.releases import Mirror
 from spegel_gossip.cli.output import print_line
 
 CHECK_TIMEOUT = 45.0
@@ -25,8 +23,6 @@ CHECK_TIMEOUT = 45.0
 
 New pods find their peers by DNS, which caches for up to 30 s.
 """
-
-_TEST_CONTAINER = "doctor"
 
 
 def check_release(cluster: Cluster) -> None:
@@ -52,7 +48,7 @@ def check_release(cluster: Cluster) -> None:
         print_line(f"warning: {obstacle}", err=True)
     else:
         _print_test_log(cluster)
-    _print_admission_warnings(cluster, pods)
+    print_admission_warnings(pods, next(iter(cluster.items("daemonsets", MIRROR_SELECTOR)), None))
     if not has_passed:
         raise click.ClickException("the chart is installed, but a check failed: fix it and run this again")
     if done.returncode:
@@ -60,33 +56,14 @@ def check_release(cluster: Cluster) -> None:
 
 
 def _test_pod_obstacle(cluster: Cluster) -> str:
-    """Return why the pod of `helm test` would not finish, or "". A dry run shows how it would be admitted."""
     hooks = run(*cluster.helm_argv("get", "hooks", RELEASE), remedy="check your kubeconfig", capture=True)
     pod = next(one for one in yaml.safe_load_all(hooks) if one and one["kind"] == "Pod")
-    # The pod of an earlier test may still have the name.
-    pod["metadata"]["generateName"] = pod["metadata"].pop("name")
-    argv = cluster.kubectl_argv("create", "--dry-run=server", "--filename=-", "--output=json")
-    try:
-        admitted = query(*argv, stdin=json.dumps(pod))
-    except click.ClickException as exc:
-        return f"`helm test` cannot run, so a mirror ran the checks: {exc.message}"
-    if sidecars := [one["name"] for one in admitted["spec"]["containers"] if one["name"] != _TEST_CONTAINER]:
-        return (
-            f"admission injects {', '.join(sidecars)} into the chart's hooks. Unless that sidecar exits, "
-            f"`helm test` fails, and an uninstall cleans no node: {OPT_OUT}"
-        )
-    return ""
-
-
-def _print_admission_warnings(cluster: Cluster, pods: Sequence[Pod]) -> None:
-    daemonset = next(iter(cluster.items("daemonsets", MIRROR_SELECTOR)), None)
-    for warning in admission_warnings((Mirror(dict(pod)) for pod in pods), daemonset):
-        print_line(f"warning: {warning.title}: {warning.summary}\n  {warning.remedy}", err=True)
+    return helm_test_obstacle(submit(cluster, pod))
 
 
 def _print_test_log(cluster: Cluster) -> None:
     pod = f"--selector=app.kubernetes.io/instance={RELEASE},app.kubernetes.io/component=test"
-    options = f"--container={_TEST_CONTAINER}", "--tail=-1"
+    options = f"--container={TEST_CONTAINER}", "--tail=-1"
     cluster.kubectl("logs", pod, *options, remedy="check the test pod's events", capture=False)
     cluster.kubectl("delete", "pod", pod)
 

@@ -65,6 +65,9 @@ class Cluster:
     overwrites_edits: bool = False
     """Whether Helm 4 overwrites the fields that something else has changed."""
 
+    release_namespace: str = ""
+    """Where Helm keeps the release, if `namespaceOverride` has put its objects into another namespace."""
+
     @classmethod
     def from_kubeconfig(
         cls, context: str | None, namespace: str, *, overwrites_edits: bool = False
@@ -111,7 +114,8 @@ class Cluster:
         return run(*self.kubectl_argv(*arguments), remedy=remedy, capture=capture)
 
     def helm_argv(self, *arguments: str) -> list[str]:
-        return ["helm", *arguments, f"--kube-context={self.context}", f"--namespace={self.namespace}"]
+        namespace = self.release_namespace or self.namespace
+        return ["helm", *arguments, f"--kube-context={self.context}", f"--namespace={namespace}"]
 
     def create(self, manifest: Mapping[str, Any]) -> dict[str, Any]:
         return query(
@@ -122,8 +126,12 @@ class Cluster:
         self.kubectl("delete", "pod", *arguments, "--ignore-not-found", "--wait=false")
 
     def find_namespace(self) -> Manifest | None:
-        found = self.kubectl("get", "namespace", self.namespace, "--ignore-not-found", "--output=json")
-        return dict(json.loads(found)) if found else None
+        try:
+            return query(*self.kubectl_argv("get", "namespace", self.namespace, "--output=json"))
+        except click.ClickException as exc:
+            if "(NotFound)" in exc.message:
+                return None
+            raise
 
     def namespace_manifest(self) -> Manifest:
         metadata = {"name": self.namespace, "labels": {POD_SECURITY: "privileged"}}

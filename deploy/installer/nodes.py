@@ -96,7 +96,7 @@ def detect_platform(nodes: Sequence[Node]) -> str:
     found = {_platform_of(node) for node in nodes}
     if len(found) > 1:
         raise click.UsageError(f"the nodes differ ({', '.join(sorted(found))}): choose with --platform")
-    return found.pop()
+    return next(iter(found), "kubeadm")
 
 
 def _platform_of(node: Node) -> str:

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 import click
@@ -61,7 +62,8 @@ def earlier_revisions(cluster: Cluster) -> list[int]:
 def deletion_argv(cluster: Cluster, revision: int) -> list[str]:
     """Return the command that deletes Helm's record of a revision, for which Helm has none."""
     record = f"sh.helm.release.v1.{RELEASE}.v{revision}"
-    return cluster.kubectl_argv("delete", os.environ.get("HELM_DRIVER") or "secret", record)
+    records = replace(cluster, namespace=cluster.release_namespace or cluster.namespace)
+    return records.kubectl_argv("delete", os.environ.get("HELM_DRIVER") or "secret", record)
 
 
 def render_mirror(cluster: Cluster, chart: Sequence[str]) -> Pod:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import re
 import tempfile
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ import yaml
 from installer import CHART, Node, Pod
 from installer.cluster import run
 from installer.nodes import ready_nodes
+from spegel_gossip.cli.output import print_line
 from spegel_gossip.cli.run import run as run_command
 from spegel_gossip.cli.settings import CONFIG_ENVVAR, load_settings
 from spegel_gossip.config import NodeConfig
@@ -25,6 +27,9 @@ MAX_SEED_HINTS = 6
 
 CHOSEN_HINTS = "spegel-gossip/chosen-seed-hints"
 """An annotation with the hints that the installer chose. Any other hints are the user's."""
+
+HELM_HEADINGS = ("USER-SUPPLIED VALUES", "COMPUTED VALUES")
+"""The first line of `helm get values`, which YAML reads as an empty section."""
 
 EXAMPLE_FIELDS = {"spec.nodeName": "node", "status.hostIP": "192.0.2.1", "status.podIP": "192.0.2.1"}
 """Stand-ins for the pod fields that the kubelet puts into the environment."""
@@ -50,6 +55,12 @@ def seed_hint_values(nodes: Sequence[Node], installed: Mapping[str, Any]) -> dic
     return {"discovery": {"seedHints": hints}, "daemonsetAnnotations": {CHOSEN_HINTS: ",".join(hints)}}
 
 
+def chosen_hints_options(values: Mapping[str, Any]) -> list[str]:
+    """Return the Helm options that restore `CHOSEN_HINTS`, which an empty section of the user erases."""
+    hints = (values.get("daemonsetAnnotations") or {}).get(CHOSEN_HINTS)
+    return [] if hints is None else [f"--set-json=daemonsetAnnotations.{CHOSEN_HINTS}={json.dumps(hints)}"]
+
+
 def _addresses(nodes: Sequence[Node]) -> list[str]:
     addresses = (
         [one["address"] for one in node["status"].get("addresses", []) if one["type"] == "InternalIP"]
@@ -63,22 +74,63 @@ def parse_given_values(options: Sequence[str]) -> dict[str, Any]:
     with tempfile.TemporaryDirectory() as chart:
         Path(chart, "Chart.yaml").write_text("{apiVersion: v2, name: given, version: 1.0.0}")
         Path(chart, "templates").mkdir()
-        Path(chart, "templates", "values.yaml").write_text("values: {{ toJson .Values }}")
+        # Helm reads its output as YAML, which forbids some characters that JSON allows.
+        Path(chart, "templates", "values.yaml").write_text("values: {{ toJson .Values | b64enc }}")
         rendered = run("helm", "template", chart, *options, remedy="correct the values", capture=True)
-    return dict(yaml.safe_load(rendered)["values"])
+    return dict(json.loads(base64.b64decode(yaml.safe_load(rendered)["values"])))
 
 
-def check_namespace_values(given: Mapping[str, Any], namespace: str) -> None:
-    """Refuse a value that would put the mirror where the installer does not look for it."""
-    if (other := given.get("namespaceOverride")) and other != namespace:
-        raise click.UsageError(
-            f"the installer cannot use namespaceOverride, so nothing was changed: give --namespace {other}"
-        )
+def warn_of_ignored(name: str, reason: str) -> None:
+    print_line(f"warning: {name} is ignored, because {reason}", err=True)
+
+
+def namespace_options(namespace: str, *, given: Mapping[str, Any], installed: Mapping[str, Any]) -> list[str]:
+    """Return the Helm options that keep the mirror in `namespace`, where the installer looks for it."""
+    if given.get("namespaceOverride") not in (None, "", namespace):
+        reason = f"the installer uses namespace {namespace}: for a new release, choose one with --namespace"
+        warn_of_ignored("namespaceOverride", reason)
+    if "namespaceOverride" not in given:
+        return []
+    return [f"--set-string=namespaceOverride={installed.get('namespaceOverride') or ''}"]
+
+
+def value_options(files: Sequence[str | Path], flags: Sequence[str]) -> list[str]:
+    """Return Helm's options for these values, in which each null section has its default.
+
+    Helm fails if a later `--set`, such as the installer's own, writes into a section that is null.
+    """
+    options = _reset_null_sections([f"--values={file}" for file in files])
+    return _reset_null_sections([*options, *flags]) if flags else options
+
+
+def _reset_null_sections(options: list[str]) -> list[str]:
+    defaults = yaml.safe_load((CHART / "values.yaml").read_bytes())
+    for path in _null_sections(parse_given_values(options), defaults):
+        # Helm applies --set after --set-json, whatever their order.
+        assignment = re.compile(rf"(?:(?<=^--set=)|(?<=[^\\],)){re.escape(path)}=(?i:null)(?:,|$)")
+        options = [assignment.sub("", one) if one.startswith("--set=") else one for one in options]
+        options.append(f"--set-json={path}={{}}")
+    return options
+
+
+def _null_sections(values: Mapping[str, Any], defaults: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
+    """Skips free-form mappings with defaults, such as `resources`, because null removes those defaults."""
+    sections = {*_sections(), "nodeSelector"}
+    for key, value in values.items():
+        path = f"{prefix}{key}"
+        if value is None and (path in sections or defaults.get(key) == {}):
+            yield path
+        elif isinstance(value, dict) and path in sections:
+            yield from _null_sections(value, defaults[key], f"{path}.")
+
+
+def _sections() -> list[str]:
+    return list(json.loads((CHART / "sections.json").read_text("utf-8")))
 
 
 def without_empty_sections(file: Path, copy: Path) -> Path:
     """Return a values file, or a copy without its empty sections, which would erase the platform's values."""
-    sections = json.loads((CHART / "sections.json").read_text("utf-8"))
+    sections = [*_sections(), *HELM_HEADINGS]
 
     # The scalars stay unparsed, because Helm reads some of them differently.
     try:

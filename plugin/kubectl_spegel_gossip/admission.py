@@ -6,6 +6,7 @@ DaemonSet show that.
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -59,7 +60,9 @@ def _template_of(pod: Json, daemonset: Json | None) -> Json | None:
 
 
 def _limit(pod_spec: Json, resource: str) -> str:
-    return str(mirror_container(pod_spec).get("resources", {}).get("limits", {}).get(resource, ""))
+    # The installer's dry run passes the chart's own output, in which each level can be null.
+    resources = mirror_container(pod_spec).get("resources") or {}
+    return str((resources.get("limits") or {}).get(resource) or "")
 
 
 def _imposed_by(pod: Json, template: Json | None, resource: str) -> str:
@@ -71,8 +74,11 @@ def _imposed_by(pod: Json, template: Json | None, resource: str) -> str:
         resources, _, container = change.partition(" limit for ")
         if container and resource in resources and (had_no_limit or container == f"container {CONTAINER}"):
             return f"a LimitRange in namespace {pod['metadata']['namespace']}"
-    if template and _limit(template, resource) != _limit(pod["spec"], resource):
-        return "an admission webhook or policy"
+    if template:
+        # The API server rewrites a quantity such as 1.5 as 1500m.
+        wanted, actual = (parse_quantity(_limit(spec, resource) or "0") for spec in (template, pod["spec"]))
+        if not math.isclose(wanted, actual):
+            return "an admission webhook or policy"
     return ""
 
 
@@ -140,4 +146,4 @@ def _injection(pod: Json, template: Json | None) -> Iterator[_Problem]:
 
 
 def _container_names(pod_spec: Json) -> set[str]:
-    return {one["name"] for one in [*pod_spec.get("initContainers", []), *pod_spec["containers"]]}
+    return {one["name"] for one in [*(pod_spec.get("initContainers") or []), *pod_spec["containers"]]}

@@ -257,7 +257,7 @@ def test_nodes_that_join_during_the_last_check_are_left_out(monkeypatch, failing
     monkeypatch.setattr(check, "doctor", doctor)
     monkeypatch.setattr(check, "CHECK_TIMEOUT", 0)
     monkeypatch.setattr(check, "_test_pod_obstacle", lambda *_: "")
-    monkeypatch.setattr(check, "admission_warnings", lambda *_: [])
+    monkeypatch.setattr(check, "print_admission_warnings", lambda *_: None)
 
     with nullcontext() if passes else pytest.raises(click.ClickException, match="a check failed"):
         check.check_release(Cluster("", "", ""))

@@ -7,6 +7,8 @@ import pytest
 
 from kube.documents import code_block, command
 from kube.release import IMAGE, NAME, NAMESPACE, Release
+from kubectl_spegel_gossip.eviction import parse_quantity
+from kubelab.runtime import PAUSE_IMAGE
 from lab.process import CommandError, wait_until
 
 pytestmark = pytest.mark.matrix
@@ -82,6 +84,46 @@ def test_a_crash_on_the_first_node_is_explained_and_the_next_run_installs_everyw
     install(cluster, "--set spegelGossip.extraArgs=null")
     wait_changed(release, *cluster.nodes)
     release.uninstall()
+
+
+def test_saved_values_install_although_the_trials_node_has_room_only_for_the_mirror(
+    cluster, release, request, tmp_path
+):
+    # The trial avoids the first node, which has the control plane.
+    for node in cluster.nodes[1:]:
+        cpus = parse_quantity(cluster.get("node", node.name)["status"]["allocatable"]["cpu"])
+        resources = {"requests": {"cpu": f"{cpus * 1000 - 150:.0f}m"}}
+        spec = {
+            "nodeName": node.name,
+            "containers": [{"name": "a", "image": PAUSE_IMAGE, "resources": resources}],
+        }
+        metadata = {"name": f"filler-{node.name}", "labels": {"app": "filler"}}
+        cluster.apply({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})
+    request.addfinalizer(lambda: cluster.kubectl("delete", "pods", "--selector=app=filler"))
+    cluster.kubectl("wait", "pods", "--selector=app=filler", "--for=condition=Ready")
+    saved = tmp_path / "saved.yaml"
+    saved.write_text(
+        "image: {repository: old.test/a, tag: old}\nnamespaceOverride: old\ndaemonsetAnnotations:\n"
+    )
+
+    output = install(cluster, f"--values {saved}")
+
+    assert "OutOfcpu" in cluster.kubectl("get", "events", "-n", NAMESPACE)
+    assert "still pulls images" in output
+    wait_changed(release, *cluster.nodes)
+    release.uninstall()
+
+
+def test_the_installer_upgrades_a_mirror_where_namespace_override_has_put_it(cluster, release):
+    cluster.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}})
+    cluster.kubectl("delete", "secret", f"{NAME}-key", "-n", NAMESPACE, "--ignore-not-found")
+    values = f"namespaceOverride={NAMESPACE},cleanup.removeKey=true,{ALL_AT_ONCE}"
+    cluster.helm("install", *release.chart(values), "--namespace=default")
+
+    install(cluster, f"--namespace=default --set {values}")
+
+    assert len(release.pods()) == len(cluster.nodes)
+    cluster.helm("uninstall", NAME, "--namespace=default")
 
 
 def test_a_killed_mirrors_entries_go_when_the_mirror_is_no_longer_added(cluster, release):

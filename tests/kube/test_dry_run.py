@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 from contextlib import contextmanager
 
@@ -22,7 +23,8 @@ HAS_TEAM = "has(object.metadata.labels) && 'team' in object.metadata.labels"
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
-    with ControlPlane(tmp_path_factory.mktemp("control"), flags=[], images={}) as started:
+    flags = ["--enable-admission-plugins=AlwaysPullImages"]
+    with ControlPlane(tmp_path_factory.mktemp("control"), flags=flags, images={}) as started:
         node = member(1)
         del node["metadata"]["creationTimestamp"]
         node["status"]["addresses"][0]["address"] = "127.0.0.1"
@@ -34,6 +36,10 @@ def server(tmp_path_factory):
         for name in ("default", "existing", "restricted", "running"):
             path = f"/api/v1/namespaces/{name}/serviceaccounts?fieldSelector=metadata.name=default"
             wait_until(lambda path=path: started.request("GET", path)["items"], what="the default account")
+        limits = {"limits": [{"type": "Container", "default": {"cpu": "500m"}}]}
+        for name in ("default", "existing"):
+            body = {"metadata": {"name": "team"}, "spec": limits}
+            started.request("POST", f"/api/v1/namespaces/{name}/limitranges", body)
         yield started
 
 
@@ -97,7 +103,7 @@ def test_an_admissible_release_passes_and_a_missing_namespace_is_named(server, n
     assert ("because it does not exist" in done.stdout) == (namespace == "missing")
 
 
-@pytest.mark.parametrize("namespace", ["missing", "existing", "running"])
+@pytest.mark.parametrize("namespace", ["existing", "running"])
 def test_a_policy_against_host_paths_is_reported(server, namespace):
     with pod_policy(server, NO_HOST_PATH):
         done = dry_run(server, f"--namespace={namespace}")
@@ -118,11 +124,85 @@ def test_values_that_satisfy_a_policy_pass(server):
     ("option", "cause"),
     [
         ("--namespace=restricted", "violates PodSecurity"),
+        ("--set=podLabels.team=a b", "is invalid"),
         ("--set=serviceMonitor.enabled=true", "ServiceMonitor"),
     ],
 )
-def test_a_restricted_namespace_or_a_missing_kind_is_reported(server, option, cause):
+def test_a_restricted_namespace_an_invalid_field_or_a_missing_kind_is_reported(server, option, cause):
     done = dry_run(server, option)
 
     assert done.returncode == 1
     assert cause in done.stderr
+
+
+def test_a_refusal_in_the_stand_in_namespace_is_shown_and_is_no_error(server):
+    with pod_policy(server, "request.namespace != 'default'"):
+        done = dry_run(server, "--namespace=missing")
+
+    assert done.returncode == 0, done.stderr
+    assert re.search(f"not checked: the pods of DaemonSet {NAME}.*against the rules", done.stdout)
+
+
+def test_a_policy_against_pods_without_a_controller_only_stops_helm_test(server):
+    with pod_policy(server, "has(object.metadata.ownerReferences)"):
+        done = dry_run(server, "--namespace=existing")
+
+    assert done.returncode == 0, done.stderr
+    assert "`helm test` cannot run" in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("namespace", "readable"),
+    [("running", "*"), ("missing", "*"), ("existing", "nodes,secrets"), ("restricted", "pods")],
+)
+def test_a_read_only_account_learns_what_was_not_checked(server, namespace, readable):
+    name = f"reader-{namespace}"
+    rule = {"apiGroups": ["*"], "resources": readable.split(","), "verbs": ["get", "list"]}
+    role = {"metadata": {"name": name}, "rules": [rule]}
+    server.request("POST", "/apis/rbac.authorization.k8s.io/v1/clusterroles", role)
+    server.kubectl("create", "serviceaccount", name)
+    server.kubectl(
+        "create", "clusterrolebinding", name, f"--clusterrole={name}", f"--serviceaccount=default:{name}"
+    )
+    token = server.kubectl("create", "token", name).strip()
+    server.kubectl("config", "set-credentials", name, f"--token={token}")
+    server.kubectl("config", "set-context", name, "--cluster=lab", f"--user={name}")
+
+    done = dry_run(server, f"--context={name}", f"--namespace={namespace}", "--set=resources.limits.cpu=0.2")
+
+    assert done.returncode == 0, done.stderr
+    assert re.search(f"not checked: DaemonSet {NAME}.*lacks the rights", done.stdout)
+    assert "CPU limit of 0.2" in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("namespace", "value", "sources"),
+    [
+        ("existing", "resources=null", ["a LimitRange in namespace existing"]),
+        ("missing", "resources=null", []),
+        ("running", "resources.limits.cpu=0.2", ["the chart value resources.limits.cpu"]),
+    ],
+)
+def test_the_installs_warnings_are_printed(server, namespace, value, sources):
+    done = dry_run(server, f"--namespace={namespace}", f"--set={value}")
+
+    assert done.returncode == 0, done.stderr
+    assert re.findall("CPU limit.*: (.*) sets the limit", done.stderr) == sources
+    assert "AlwaysPullImages" in done.stderr
+    assert r"\n" not in done.stderr
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "image: {repository: old.test/mirror, tag: old}\nnamespaceOverride: restricted\n",
+        "daemonsetAnnotations:\nnodeSelector:\n",
+    ],
+    ids=["saved", "empty"],
+)
+def test_saved_values_and_empty_sections_pass(server, tmp_path, text):
+    (tmp_path / "values.yaml").write_text(text)
+
+    done = dry_run(server, "--namespace=running", f"--values={tmp_path}/values.yaml")
+
+    assert done.returncode == 0, done.stderr
