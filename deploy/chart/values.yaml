@@ -126,9 +126,8 @@ spegelGossip:
   # -- Exceptions to `resolvePolicies` for particular tags. For example, `:nightly$=fresh:10m` lets the mirrors reuse
   # the digest of a `nightly` tag for ten minutes without asking the registry (docs/tasks/policies.md#tag-policies).
   tagPolicies: []
-  # -- Some registries delete images that nobody downloads. This value shows the registry that an image is
-  # still in use. If no node has downloaded the image's manifests from the registry for 12 hours, the next
-  # pull downloads them from there instead of from a peer.
+  # -- Have containerd download a pull's manifests from the registry whenever the registry has resolved the image's name
+  # for that pull. The registry can then block the pull, and count it. This value does not apply to Docker Hub.
   renewManifests: null
   # -- The registry to assume if a request names no registry. containerd always names the registry, so this
   # value affects only other clients.
