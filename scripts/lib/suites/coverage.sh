@@ -16,7 +16,7 @@ select_area() {
         ;;
     copies)
         sources="stores/containerd/copies/*.py"
-        tests="unit/stores/test_unpacking.py integration/stores/copies"
+        tests="unit/stores/test_unpacking.py unit/stores/test_pull_journal.py integration/stores/copies"
         ;;
     disk)
         sources="stores/containerd/disk/*.py"

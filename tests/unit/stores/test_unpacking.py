@@ -100,3 +100,19 @@ def test_a_new_snapshots_directory_is_not_taken_for_a_parents():
 
     assert snapshotter.directory_of([mount]) == Path("/host/10")
     assert snapshotter.directory_of([b"/dev/mapper/thin"]) is None
+
+
+@pytest.mark.parametrize("diff_ids", [[], [Digest.of(b"first"), Digest.of(b"second")]], ids=["fewer", "more"])
+def test_a_config_must_list_as_many_layers_as_the_manifest(diff_ids):
+    with pytest.raises(ContentStoreError, match="does not list its layers"):
+        plan_layers(IMAGE.root.head, diff_ids)
+
+
+def test_only_an_upper_layer_is_labelled_with_a_parent():
+    image = images.image(1, layer_sizes=[0, 0])
+
+    base, top = plan_layers(image.root.head, [Digest.parse(layer.digest) for layer in image.blobs[1:]])
+
+    parent_label = "containerd.io/snapshot/parent-chain-id"
+    assert parent_label not in base.labels
+    assert top.labels[parent_label] == base.chain_id

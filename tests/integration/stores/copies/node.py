@@ -60,6 +60,7 @@ class Peers:
     def __init__(self):
         self.requested = []
         self.rejected = []
+        self.positions = {}
         self.delays = Counter()
         """The seconds before each half of a layer, by the layer's name."""
         self.corrupt_layer = None
@@ -82,6 +83,7 @@ class Peers:
     async def copy_blob(self, blob, sink, *, position):
         self.requested.append(blob.digest)
         name = LAYER_NAMES.get(str(blob.digest), "config")
+        self.positions[name] = position
         content = bytes(blob.size) if name == self.corrupt_layer else CATALOG.blobs[str(blob.digest)]
         for half in content[: blob.size // 2], content[blob.size // 2 :]:
             await trio.sleep(self.delays[name])
@@ -128,7 +130,7 @@ class Disk:
         """Writing a blob takes no time."""
 
     async def use_disk(self, seconds):
-        """Opening and committing a blob take no time."""
+        await trio.sleep(self.delays["open or commit a blob"])
 
     async def _take(self, step):
         self.steps.append(step)
@@ -158,7 +160,7 @@ class _Channel(Channel):
         method = path.rpartition(".")[2]
         self._node.calls[method] += 1
         if method == self._node.failing_call:
-            raise CallError(Code.UNAVAILABLE)
+            raise CallError(self._node.failure)
         return super()._handler(path)
 
     def diff_apply(self, request, call):
@@ -183,6 +185,7 @@ class Node:
         self.calls = Counter()
         self.failing_call = None
         """A gRPC method, such as "Images/Create"."""
+        self.failure = Code.UNAVAILABLE
         self.is_paused = False
         self.evicted = []
         self.given_up = []

@@ -260,3 +260,20 @@ async def test_the_cleanup_deletes_the_copies_of_the_given_kinds_and_no_pulled_i
 
     await node.store.link.call(delete_copies)
     assert node.contents == pulled
+
+
+async def test_lower_layers_go_first_in_the_swarm(node):
+    await node.add(V1.packed)
+
+    assert node.peers.positions == {"config": 0, "base": 1, "v1": 2}
+
+
+async def test_a_slow_commit_of_a_layer_that_has_arrived_is_not_a_stall(node):
+    node.peers.delays["tool"] = MOMENT
+
+    async with node.adding(TOOL.packed):
+        node.disk.delays["open or commit a blob"] = COPY_STALL_TIMEOUT + A_WHILE
+        await trio.sleep(A_WHILE)
+        node.disk.delays.clear()
+
+    assert node.stored_layers == ["tool"]

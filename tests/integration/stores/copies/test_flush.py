@@ -119,3 +119,12 @@ async def test_a_whole_flush_is_dropped_if_a_pull_unpacks_the_layer_meanwhile(bu
         await busy_node.pull(TOOL)
 
     assert busy_node.disk.steps == ["extract tool", "write data"]
+
+
+async def test_containerd_need_not_count_the_files_of_a_layer_if_the_mirror_could_open_them_all(node):
+    node.disk.delays["write data"] = A_WHILE
+
+    async with node.adding(TOOL.warm):
+        node.failing_call = "Snapshots/Usage"
+
+    assert node.unpacked_layers == ["tool"]

@@ -5,9 +5,9 @@ from functools import partial
 import pytest
 import trio
 
-from integration.stores.copies.apps import ENCRYPTED, TOOL, V1, V2, WITH_INVALID_CONFIG
+from integration.stores.copies.apps import ENCRYPTED, PULLED_AT, TOOL, V1, V2, WITH_INVALID_CONFIG
 from integration.stores.copies.node import MOMENT
-from spegel_gossip.interfaces.content import ContentStoreError
+from spegel_gossip.interfaces.content import ContentStoreError, ImageChanged
 from spegel_gossip.interfaces.pulling import CopyProgress
 from spegel_gossip.stores.containerd.copies.records import CopyKind
 
@@ -85,3 +85,28 @@ async def test_a_pods_pull_replaces_only_the_prefetched_copy_of_its_image_and_ke
     assert node.stored_layers == ["base", "tool", "v1"]
     await node.remove_image(V1.name)
     assert node.stored_layers == node.unpacked_layers == ["tool"]
+
+
+async def test_a_pods_pull_leaves_the_other_kinds_of_copy_to_their_owners(node, nursery):
+    nursery.start_soon(node.prefetched.run, describe_v1)
+    await node.add(V1.warm)
+    await node.prefetched.add(V1.packed, CopyProgress())
+
+    await node.pull(V1)
+
+    assert node.copy_kinds == [CopyKind.WARM]
+
+
+async def test_the_names_stay_until_the_store_has_reported_them_so_that_the_cluster_learns_the_tag(
+    node, nursery
+):
+    prefetched = node.prefetched
+    node.restart()  # The store's events now go to another instance.
+
+    nursery.start_soon(prefetched.pull_unnamed, V1.packed.name, partial(node.pull, V1), describe_v1)
+    await trio.sleep(2 * MOMENT)
+    assert V1.name in node.containerd.images
+
+    await prefetched.on_content(ImageChanged(V1.packed.name, V1.packed.root.digest, PULLED_AT))
+    await trio.sleep(MOMENT)
+    assert V1.name not in node.containerd.images

@@ -5,7 +5,18 @@ from dataclasses import replace
 import pytest
 import trio
 
-from integration.stores.copies.apps import FOR_ARM, LAYER_BYTES, TOOL, V1, V2, WITH_INDEX, layers_among
+from integration.stores.copies.apps import (
+    FOR_ARM,
+    LAYER_BYTES,
+    PULLED_AT,
+    TOOL,
+    V1,
+    V2,
+    WITH_INDEX,
+    WITH_INVALID_CONFIG,
+    App,
+    layers_among,
+)
 from integration.stores.copies.node import A_WHILE, FLOOR, INODE_FLOOR, MOMENT, wall_clock
 from spegel_gossip.interfaces.content import ContentStoreError
 from spegel_gossip.interfaces.pulling import CopyProgress
@@ -63,13 +74,14 @@ async def test_a_copy_that_an_operator_has_tagged_is_an_ordinary_image(node):
 
 
 async def test_a_spare_of_release_0_3_loses_its_tag_and_keeps_its_layers(node):
-    await node.add(V1.packed)
+    app = App("warm-up:v1", ["tool"])  # Its repository begins like the name of a warm copy.
+    await node.add(app.packed)
     name, record = node.containerd.images.popitem()
     node.containerd.images[":".join(name.rsplit("/", 1))] = record
 
     node.restart()
 
-    assert await listing(node) == {V1.packed.key: {"spare", "complete"}}
+    assert await listing(node) == {app.packed.key: {"spare", "complete"}}
     assert list(node.containerd.images) == [name]
 
 
@@ -265,3 +277,91 @@ async def test_an_image_is_described_from_the_store_and_completed_from_peers(nod
     await node.pull(WITH_INDEX)
 
     assert [one.blobs for one in await node.spares.describe(image.name, image.root.digest)] == [image.blobs]
+
+
+async def test_a_new_listing_does_not_read_or_measure_an_unchanged_image_again(node):
+    await node.add(V1.warm)
+    await node.add(TOOL.packed)
+    dates = await node.spares.dates(V1.warm)
+    for digest in V1.warm.parts[0].digest, TOOL.packed.manifest.digest:
+        node.containerd.corrupt(str(digest))  # A second read would now fail.
+    await node.pull(V2)
+    node.calls.clear()
+
+    assert TOOL.packed.key in await listing(node)
+    assert await node.spares.dates(V1.warm) == dates
+    assert node.calls == {"Images/List": 1}
+
+
+async def test_a_spare_keeps_its_priority_in_a_new_listing(node):
+    await node.add(V1.packed, Priority.UNUSED)
+    await node.add(TOOL.packed, Priority.USED)
+
+    assert [copy.rank for copy in node.spares.stored_copies()] == [Rank.UNUSED_SPARE, Rank.USED_SPARE]
+
+
+async def lists_again(node):
+    node.calls.clear()
+    await node.spares.refresh()
+    return "Images/List" in node.calls
+
+
+@pytest.mark.parametrize("part", ["manifest", "config"])
+async def test_the_images_are_listed_again_after_a_stored_document_could_not_be_read(node, part):
+    await node.pull(V1)
+    node.containerd.corrupt(getattr(V1.built, part)["digest"])
+    await node.spares.refresh()
+    await node.spares.dates(V1.packed)
+
+    assert await lists_again(node)
+
+
+async def test_the_images_are_listed_again_until_cri_has_named_its_snapshotter(node):
+    node.failing_call = "ImageService/ImageFsInfo"
+    await node.spares.refresh()
+    node.failing_call = None
+
+    assert await lists_again(node)
+    assert not await lists_again(node)
+
+
+async def test_an_absent_or_invalid_config_is_no_reason_to_list_the_images_again(node):
+    await node.pull(WITH_INVALID_CONFIG)
+    await node.spares.refresh()
+
+    for image in WITH_INVALID_CONFIG.packed, V1.packed, replace(V1.packed, parts=()):
+        assert await node.spares.dates(image) is None
+    assert not await lists_again(node)
+
+
+async def test_a_copy_whose_manifest_is_not_stored_yet_is_dated_by_the_original(node):
+    node.peers.delays["v1"] = MOMENT
+
+    async with node.adding(V1.packed):
+        assert (await node.spares.dates(V1.packed)).stored_at == PULLED_AT
+
+
+@pytest.mark.parametrize(
+    ("image", "free_inodes"), [(V1.warm, INODE_FLOOR), (V1.packed, INODE_FLOOR - 1)], ids=["warm", "packed"]
+)
+async def test_a_running_copy_continues_at_the_floor_of_inodes_and_a_packed_copy_even_below(
+    node, image, free_inodes
+):
+    await node.spares.refresh()
+    node.peers.delays["v1"] = MOMENT
+
+    async with node.adding(image):
+        node.disk.free_inodes = free_inodes
+
+    assert node.stored_layers == ["base", "v1"]
+
+
+async def test_a_spare_that_a_pull_has_just_replaced_is_not_given_up(node):
+    await node.add(V1.packed)
+    [copy] = node.spares.stored_copies()
+    await node.pull(V1)
+    await node.spares.refresh()
+
+    await node.spares.give_up(copy)
+
+    assert node.given_up == []

@@ -1,6 +1,8 @@
 """The mirror makes the snapshots that a pull would make, and gives way to pulls while it does."""
 
 import os
+from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -17,8 +19,11 @@ from integration.stores.copies.apps import (
     App,
 )
 from integration.stores.copies.node import A_WHILE, MOMENT, PLATFORM, wall_clock
+from simulation.containerd_api import Channel, Code
 from spegel_gossip.interfaces.content import ContentStoreError
+from spegel_gossip.stores.containerd.api import cri_pb2
 from spegel_gossip.stores.containerd.copies.records import CopyKind
+from spegel_gossip.stores.containerd.copies.snapshots import SnapshotService
 from spegel_gossip.stores.containerd.copies.unpack import (
     MAX_EXTRACTION_AGE,
     MAX_UNPACK_WAIT,
@@ -235,3 +240,28 @@ async def test_an_image_that_this_node_cannot_run_does_not_count_as_unpacked(nod
     await node.pull(app)
 
     assert not await needed_parts(node, app)
+
+
+async def test_a_node_without_cri_unpacks_into_overlayfs(node):
+    node.failing_call = "RuntimeService/Status"
+    node.failure = Code.UNIMPLEMENTED
+
+    assert (await node.copier.unpacker.snapshotter()).name == "overlayfs"
+    assert "ImageService/ImageFsInfo" not in node.calls
+
+
+async def test_the_snapshotter_is_the_one_whose_directory_cri_reports(node, monkeypatch):
+    disk = {"fs_id": {"mountpoint": str(node.config.root / "io.containerd.snapshotter.v1.stargz")}}
+    response = cri_pb2.ImageFsInfoResponse(image_filesystems=[disk])
+    monkeypatch.setattr(Channel, "imageservice_imagefsinfo", lambda *_: response)
+
+    with pytest.raises(ContentStoreError, match="its snapshotter is stargz"):
+        await node.add(TOOL.warm)
+
+
+async def test_the_snapshots_are_found_where_containerds_root_is_mounted(node, tmp_path):
+    mount = tmp_path / "host"
+    mount.symlink_to(node.config.root)
+
+    with closing(SnapshotService(replace(node.config, root=mount))) as service:
+        assert service.find_snapshotter().directory.is_relative_to(mount)

@@ -139,3 +139,14 @@ def test_an_error_of_the_kernel_is_raised():
 
     with pytest.raises(OSError, match=os.strerror(errno.EBADF)):
         writeback.flush_file_system(no_descriptor)
+
+
+async def test_a_pass_keeps_a_limited_number_of_files_open(tmp_path, monkeypatch):
+    for number in range(2 * writeback.MAX_OPEN_FILES):
+        (tmp_path / str(number)).touch()
+    batches = []
+    monkeypatch.setattr(writeback, "_flush_files", batches.append)
+
+    await trio.to_thread.run_sync(writeback.flush_tree, tmp_path)
+
+    assert max(map(len, batches)) == writeback.MAX_OPEN_FILES
