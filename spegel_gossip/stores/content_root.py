@@ -124,6 +124,15 @@ class ContentRoot:
                     found.add(digest)
         return found
 
+    def blobs_signature(self) -> object:
+        """Return a value that changes with `digests`, as precisely as the file system's timestamps allow."""
+        signature = []
+        for algorithm in ALGORITHMS:
+            with suppress(FileNotFoundError, NotADirectoryError):
+                status = (self.blobs / algorithm).stat()
+                signature.append((status.st_ino, status.st_mtime_ns, status.st_ctime_ns))
+        return signature
+
     def ingest_ids(self) -> list[str]:
         """Return the names of the directories under `ingest/`, up to `MAX_INGESTS`."""
         return sorted(_names(self.ingests))[:MAX_INGESTS]

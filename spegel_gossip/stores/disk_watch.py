@@ -16,6 +16,7 @@ from spegel_gossip.stores import metrics
 from spegel_gossip.stores.content_root import ALGORITHMS, INGEST_DATA, MAX_INGESTS, ContentRoot
 from spegel_gossip.stores.ingests import Ingests
 from spegel_gossip.util.inotify import FileEvent, Inotify, Mask
+from spegel_gossip.util.wakeups import sleep_until_beat
 
 log = structlog.get_logger(__name__)
 
@@ -32,6 +33,9 @@ BATCH_BYTES = 4 << 20
 
 RESCAN_INTERVAL = 1.0
 """Seconds between scans when the content directory is missing or inotify is unavailable."""
+
+TIMESTAMP_RESOLUTION = 2.0
+"""Seconds within which two changes of a directory may get the same timestamp, on the coarsest file system."""
 
 _DIRECTORY = Mask.CREATE | Mask.MOVED_TO | Mask.DELETE | Mask.MOVED_FROM
 _FILES = _DIRECTORY | Mask.CLOSE_WRITE
@@ -71,14 +75,14 @@ class DiskWatch:
         self._callbacks = callbacks
         self.root: ContentRoot | None = None
         """The content directory that is being watched and that blobs are read from. Set by `follow`."""
-        self._seen: set[Digest] | None = None
+        self._polling = _BlobPolling(callbacks)
         self._watch_scope = trio.CancelScope()
 
     def follow(self, root: ContentRoot | None) -> None:
         """Switch to watching `root`, or stop watching if `root` is None."""
         if (root and root.path) != (self.root and self.root.path):
             self.root = root
-            self._seen = None
+            self._polling = _BlobPolling(self._callbacks)
             self._ingests.clear()
             self._watch_scope.cancel()
 
@@ -91,12 +95,13 @@ class DiskWatch:
                 else:
                     await self._watch(self.root)
                     try:
-                        self._poll(self.root)
+                        self._ingests.scan(self.root)
+                        self._polling.poll(self.root)
                     except OSError as exc:
                         log.debug(
                             "cannot list the content directory", root=str(self.root.path), reason=str(exc)
                         )
-                    await trio.sleep(RESCAN_INTERVAL)
+                    await sleep_until_beat(RESCAN_INTERVAL)
 
     async def _watch(self, root: ContentRoot) -> None:
         try:
@@ -113,8 +118,26 @@ class DiskWatch:
         finally:
             inotify.close()
 
-    def _poll(self, root: ContentRoot) -> None:
-        self._ingests.scan(root)
+
+class _BlobPolling:
+    """Finds added and removed blobs without inotify. Only a changed directory is listed."""
+
+    def __init__(self, callbacks: DiskCallbacks) -> None:
+        self._callbacks = callbacks
+        self._seen: set[Digest] | None = None
+        self._signature: object = None
+        self._changed_at = self._listed_at = -math.inf
+
+    def poll(self, root: ContentRoot) -> None:
+        now = trio.current_time()
+        if (signature := root.blobs_signature()) != self._signature:
+            self._signature = signature
+            self._changed_at = now
+        if self._listed_at < self._changed_at + TIMESTAMP_RESOLUTION:
+            self._report_changes(root)
+            self._listed_at = now
+
+    def _report_changes(self, root: ContentRoot) -> None:
         present = root.digests()
         if self._seen is not None:
             for digest in present - self._seen:
