@@ -171,7 +171,7 @@ class BodyWriter:
     def corked(self) -> Iterator[None]:
         """Cork the socket so that only full TCP segments are sent.
 
-        Use this for files, where more data is always available to fill a segment.
+        Use this only while more data is available to fill a segment.
         """
         self._cork(1)
         try:

@@ -7,8 +7,11 @@ kernel has. Every function here reports a missing feature as the kernel does, or
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
 import socket
+import sys
+import termios
 from contextlib import suppress
 from typing import Final
 
@@ -36,6 +39,14 @@ def sendfile(out: int, fd: int, offset: int, count: int) -> int:
         if exc.errno not in UNSUPPORTED_ERRNOS:
             raise
     return os.write(out, os.pread(fd, count, offset))
+
+
+def unread_bytes(fd: int) -> int:
+    """Return the number of bytes that wait in a socket, or 0 if that is unknown."""
+    try:
+        return int.from_bytes(fcntl.ioctl(fd, termios.FIONREAD, bytes(4)), sys.byteorder)
+    except (OSError, ValueError):  # forbidden, or closed
+        return 0
 
 
 def read_cached(fd: int, offset: int, count: int) -> bytes:

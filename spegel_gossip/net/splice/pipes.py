@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import resource
 
 PIPE_SIZES = (1 << 20, 256 << 10)
 """Pipe capacities in bytes, tried in order until the kernel accepts one.
@@ -16,10 +17,11 @@ PIPE_SIZES = (1 << 20, 256 << 10)
 The kernel refuses to enlarge a pipe once a user's pipes total 64 MiB.
 """
 
-MIN_SPLICE_CAPACITY = 64 << 10
-"""Smallest pipe capacity at which splice is faster than copying.
+MIN_SLOTS = 16
+"""The fewest slots with which splice is faster than copying.
 
-The kernel creates pipes of only 8 KiB once a user exceeds the pipe memory limit.
+A pipe has one slot for each page of its capacity, and even a small packet takes a whole slot. The kernel
+creates pipes with only two slots once a user exceeds the quota.
 """
 
 
@@ -44,7 +46,7 @@ class Pipe:
 
     @property
     def is_large_enough(self) -> bool:
-        return self.capacity >= MIN_SPLICE_CAPACITY
+        return self.capacity >= MIN_SLOTS * resource.getpagesize()
 
     def close(self) -> None:
         """Close both ends, discarding pending bytes."""

@@ -14,7 +14,7 @@ import trio
 
 from spegel_gossip.interfaces.transfer import Segment
 from spegel_gossip.net.splice.delivery import BodyWriter, ClientGoneError
-from spegel_gossip.net.splice.kernel import SPLICE_FLAGS, UNSUPPORTED_ERRNOS, splice
+from spegel_gossip.net.splice.kernel import SPLICE_FLAGS, UNSUPPORTED_ERRNOS, splice, unread_bytes
 from spegel_gossip.net.splice.pipes import Pipe
 
 BATCH_SECONDS = 0.1
@@ -24,7 +24,7 @@ Without this batching, relaying 1 Gbit/s takes three times as much CPU.
 """
 
 MAX_BATCH_BYTES = 1 << 20
-"""Maximum bytes to let accumulate in a peer's socket before reading it. This is the capacity of a pipe."""
+"""Maximum bytes to let accumulate in a peer's socket before reading it."""
 
 
 class PeerReader:
@@ -81,33 +81,103 @@ class PeerReader:
             return True
         return False
 
-    async def receive(self, count: int, *, until: float) -> bytes:
-        """Read up to `count` bytes from the peer. Return b"" at EOF, on an error, or if the peer stalls."""
-        while True:
-            try:
-                data = os.read(self.segment.fileno(), count)
-            except BlockingIOError:
-                if not await self.wait(1, until=until):
-                    return b""
-            except OSError:
-                return b""
-            else:
-                self.record_received(len(data))
-                return data
-
 
 COPY_CHUNK = 256 << 10
 """Maximum bytes per read when splice is unavailable and data is copied through user space."""
 
 
+class _PipeBuffer:
+    """Holds relayed bytes in the kernel."""
+
+    def __init__(self, pipe: Pipe, splice: Callable[..., int]) -> None:
+        self._pipe = pipe
+        self._splice = splice
+
+    def fill(self, fd: int, count: int) -> int:
+        return self._splice(fd, self._pipe.writer, count, flags=SPLICE_FLAGS)
+
+    def flush(self, fd: int, count: int) -> int:
+        return self._splice(self._pipe.reader, fd, count, flags=SPLICE_FLAGS)
+
+
+class _MemoryBuffer:
+    """Holds relayed bytes in this process."""
+
+    def __init__(self) -> None:
+        self._data = memoryview(b"")
+
+    def fill(self, fd: int, count: int) -> int:
+        self._data = memoryview(os.read(fd, min(count, COPY_CHUNK)))
+        return len(self._data)
+
+    def flush(self, fd: int, count: int) -> int:
+        sent = os.write(fd, self._data[:count])
+        self._data = self._data[sent:]
+        return sent
+
+
+class _Relay:
+    """Passes bytes from a peer to a client through a buffer."""
+
+    def __init__(self, source: PeerReader, buffer: _PipeBuffer | _MemoryBuffer, writer: BodyWriter) -> None:
+        self._source = source
+        self._buffer = buffer
+        self._writer = writer
+        self._pending = 0
+
+    def forward(self, count: int) -> None:
+        """Pass on up to `count` bytes, until either socket would block.
+
+        With pages of 64 kB, a pipe may hold only 16 packets. A batch then fills the buffer dozens of times,
+        so this loop does no bookkeeping, and the cork joins its small writes.
+
+        Raises:
+            OSError: the peer's socket has ended, or cannot be read.
+            ClientGoneError: the client disconnected.
+        """
+        peer, client = self._source.fileno(), self._writer.fileno()
+        received = 0
+        try:
+            with self._writer.corked(), suppress(BlockingIOError):
+                # Fill only an empty buffer, or else EAGAIN could mean a full pipe as well as an idle peer.
+                while received < count and not self._pending:
+                    self._pending = self._buffer.fill(peer, count - received)
+                    if not self._pending:
+                        raise ConnectionError("the peer closed the connection")
+                    received += self._pending
+                    self._flush(client)
+        finally:
+            if received:
+                self._source.record_received(received)
+                self._writer.record_sent(received - self._pending)
+
+    async def drain(self) -> None:
+        """Send the bytes that `forward` has left in the buffer."""
+        while self._pending:
+            if sent := self._flush(self._writer.fileno()):
+                self._writer.record_sent(sent)
+            else:
+                await self._writer.wait_writable()
+
+    def _flush(self, client: int) -> int:
+        try:
+            sent = self._buffer.flush(client, self._pending)
+        except BlockingIOError:
+            return 0
+        except OSError as exc:
+            raise ClientGoneError(f"the client disconnected: {exc}") from exc
+        self._pending -= sent
+        return sent
+
+
 RELAYS_PER_ITERATION = 8
-"""Maximum number of transfers that may splice data in one iteration of the event loop.
+"""Maximum number of transfers that may relay data in one iteration of the event loop.
 
 A higher limit, with fewer bytes per transfer, doubles the CPU usage without improving latency.
 """
 
 BYTES_PER_ITERATION = 8 << 20
-"""Maximum bytes that all transfers together may splice in one iteration of the event loop."""
+"""Maximum bytes that all transfers together may relay in one iteration of the event loop."""
 
 
 class SocketCopier:
@@ -139,9 +209,12 @@ class SocketCopier:
         self._active += 1
         try:
             if count and not (self.can_splice and await self._try_splice(source, writer, stop)):
-                await self._copy(source, writer, stop)
+                with suppress(OSError):  # the caller finds out why the segment ended early
+                    await self._relay(source, _MemoryBuffer(), writer, stop)
         finally:
             self._active -= 1
+            with suppress(OSError):  # closed
+                source.set_low_watermark(1)
 
     async def _try_splice(self, source: PeerReader, writer: BodyWriter, stop: int) -> bool:
         """Relay bytes from a peer to a client with splice.
@@ -153,58 +226,25 @@ class SocketCopier:
             if not pipe.is_large_enough:
                 return False
             try:
-                await self._splice(source, writer, stop, pipe)
-            finally:
-                with suppress(OSError):  # closed
-                    source.set_low_watermark(1)
+                await self._relay(source, _PipeBuffer(pipe, self._splice_call), writer, stop)
+            except OSError as exc:
+                self.can_splice = exc.errno not in UNSUPPORTED_ERRNOS
         return self.can_splice
 
-    async def _splice(self, source: PeerReader, writer: BodyWriter, stop: int, pipe: Pipe) -> None:
-        has_more = True
+    async def _relay(
+        self, source: PeerReader, buffer: _PipeBuffer | _MemoryBuffer, writer: BodyWriter, stop: int
+    ) -> None:
+        relay = _Relay(source, buffer, writer)
         while writer.moved < stop and source.segment.is_wanted:
             room = min(stop - writer.moved, writer.queue_limit)
             # containerd writes whole MiBs. Waiting for bytes beyond the next MiB boundary would delay every
             # node that reads the blob from this node.
             batch = min(room, MAX_BATCH_BYTES - writer.moved % MAX_BATCH_BYTES)
-            if not has_more and not await source.wait(batch, until=writer.deadline):
+            if unread_bytes(source.fileno()) < batch and not await source.wait(batch, until=writer.deadline):
                 return
             turn = BYTES_PER_ITERATION // min(self._active, RELAYS_PER_ITERATION)
-            wanted = min(turn, pipe.capacity, room)
-            try:
-                async with self._turns:
-                    filled = self._splice_call(source.fileno(), pipe.writer, wanted, flags=SPLICE_FLAGS)
-            except BlockingIOError:
-                has_more = False
-                continue
-            except OSError as exc:
-                # Any other error comes from the source, because the pipe is empty.
-                self.can_splice = exc.errno not in UNSUPPORTED_ERRNOS
-                return
-            if filled == 0:
-                return
-            has_more = filled > wanted // 2
-            pipe.pending = filled
-            source.record_received(filled)
-            await self._drain(pipe, writer)
-
-    async def _drain(self, pipe: Pipe, writer: BodyWriter) -> None:
-        # Drain completely before refilling. Otherwise EAGAIN could mean a full pipe as well as an idle
-        # source, and bytes could be left behind at the end.
-        while pipe.pending:
-            try:
-                moved = self._splice_call(pipe.reader, writer.fileno(), pipe.pending, flags=SPLICE_FLAGS)
-            except BlockingIOError:
-                await writer.wait_writable()
-                continue
-            except OSError as exc:
-                raise ClientGoneError(f"the client disconnected: {exc}") from exc
-            pipe.pending -= moved
-            writer.record_sent(moved)
-
-    async def _copy(self, source: PeerReader, writer: BodyWriter, stop: int) -> None:
-        while writer.moved < stop and source.segment.is_wanted:
-            count = min(COPY_CHUNK, writer.queue_limit, stop - writer.moved)
-            data = await source.receive(count, until=writer.deadline)
-            if not data:
-                return
-            await writer.write(data)
+            async with self._turns:
+                # Without this limit, the relay would follow a fast peer packet by packet.
+                arrived = unread_bytes(source.fileno()) or batch
+                relay.forward(min(turn, room, arrived))
+            await relay.drain()
