@@ -7,6 +7,7 @@ proxies       proxy selection from the environment
 api_server    credentials for the Kubernetes API server, and requests to it
 handshakes    closing the connection of a cancelled handshake
 buffers       budgets for the kernel's socket buffers
+listening     the listening socket of an HTTP server
 ports         what holds a local port, and which ports outgoing connections may take
 routes        the kernel's routing tables
 round_trip    a connection's round-trip time, as the kernel has measured it

@@ -13,7 +13,7 @@ import structlog
 
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.net.http.server import BACKLOG
+from spegel_gossip.net.listening import open_listener
 from spegel_gossip.net.ports import explain_taken
 from spegel_gossip.swim.address import Address
 
@@ -34,13 +34,8 @@ def listen(flag: str, address: Address) -> socket.socket:
     Raises:
         ConfigError: the address cannot be bound. The message names `flag`.
     """
-    family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
-    # Make `::` dual-stack. Without IPv6 support, the bind reports the error.
-    is_dual_stack = family == socket.AF_INET6 and socket.has_dualstack_ipv6()
     try:
-        listener = socket.create_server(
-            (address.host, address.port), family=family, backlog=BACKLOG, dualstack_ipv6=is_dual_stack
-        )
+        listener = open_listener(address)
     except OSError as exc:
         remedy = _REMEDIES.get(exc.errno or 0, "choose another address")
         if exc.errno == errno.EADDRINUSE:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import os
 import shutil
-import socket
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -16,7 +15,9 @@ from spegel_gossip.config.paths import check_paths
 from spegel_gossip.config.values import Store
 from spegel_gossip.diagnostics.doctor import docker
 from spegel_gossip.errors import ConfigError, Explanation
+from spegel_gossip.net.listening import open_listener
 from spegel_gossip.net.ports import ephemeral_among, explain_taken, how_to_reserve, sockets_at
+from spegel_gossip.net.wire.sockets import bind_peer_sockets
 from spegel_gossip.stores.containerd.config import CONTENT_PLUGIN, ContainerdConfig
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Finding, Level, format_names
@@ -82,13 +83,12 @@ def unreserved_ports(config: NodeConfig) -> Iterator[Finding]:
 
 
 def _ports(config: NodeConfig) -> Finding:
-    for flag, address, kind in (
-        ("--registry-listen", config.registry_listen, socket.SOCK_STREAM),
-        ("--peer-listen", config.peer_listen, socket.SOCK_STREAM),
-        ("--peer-listen", config.peer_listen, socket.SOCK_DGRAM),
-        ("--status-listen", config.status_listen, socket.SOCK_STREAM),
+    for flag, address in (
+        ("--registry-listen", config.registry_listen),
+        ("--peer-listen", config.peer_listen),
+        ("--status-listen", config.status_listen),
     ):
-        error = bind_error(address, kind)
+        error = bind_error(address, is_for_peers=flag == "--peer-listen")
         if error is None:
             continue
         summary = f"cannot bind {flag} {address} ({os.strerror(error).lower()})"
@@ -101,25 +101,27 @@ def _ports(config: NodeConfig) -> Finding:
             case errno.EADDRINUSE if cause := explain_taken(address.port):
                 remedy = cause.remedy
                 summary += f": {cause.summary}"
-            case _:
+            case errno.EADDRINUSE:
                 program = _listening_at(address.port)
                 summary = f"{flag} {address} is taken by {program or 'another program'}"
                 remedy = f"stop that program, or set {flag} to another port"
                 if program.startswith(_PROGRAM):
                     remedy = "a node is already running: pass its --state-dir or --admin-socket to query it"
+            case errno.EAFNOSUPPORT | errno.EPROTONOSUPPORT:
+                remedy = f"enable IPv6, or set {flag} to an IPv4 address"
+            case _:
+                remedy = f"set {flag} to another address"
         return Check.SETTINGS.fail(summary, remedy)
     return Check.SETTINGS.ok("the settings are valid, and the ports are free")
 
 
-def bind_error(address: Address, kind: socket.SocketKind = socket.SOCK_STREAM) -> int | None:
-    family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
+def bind_error(address: Address, *, is_for_peers: bool = False) -> int | None:
+    """Bind an address as a starting node does, and release it. Return the errno if that fails."""
     try:
-        with socket.socket(family, kind) as probe:
-            is_tcp = kind == socket.SOCK_STREAM
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, is_tcp)
-            probe.bind((address.host, address.port))
-            if is_tcp:
-                probe.listen(1)
+        if is_for_peers:
+            bind_peer_sockets(address.host, address.port).close()
+        else:
+            open_listener(address).close()
     except OSError as exc:
         return exc.errno or errno.EADDRINUSE
     return None

@@ -46,16 +46,12 @@ def open_peer_sockets(host: str, port: int) -> PeerSockets:
         ConfigError: the address cannot be bound.
     """
     try:
-        ip = ipaddress.ip_address(host)
+        return bind_peer_sockets(host, port)
     except ValueError as exc:
         raise ConfigError(
             f"--peer-listen: {host!r} is not an IP address; use for example [::]:29501"
         ) from exc
-    try:
-        return _open(ip, port)
     except OSError as exc:
-        if exc.errno in _NO_IPV6 and ip == ipaddress.IPv6Address("::"):
-            return open_peer_sockets("0.0.0.0", port)  # noqa: S104 # both peer sockets face the cluster
         remedy = {
             errno.EADDRINUSE: explain_taken(port)
             or "stop the process that uses the port, or choose another port",
@@ -65,6 +61,17 @@ def open_peer_sockets(host: str, port: int) -> PeerSockets:
         raise ConfigError(
             f"--peer-listen: cannot listen on {host} port {port} ({exc.strerror}); {remedy}"
         ) from exc
+
+
+def bind_peer_sockets(host: str, port: int) -> PeerSockets:
+    """Like `open_peer_sockets`, but raise the kernel's `OSError`."""
+    ip = ipaddress.ip_address(host)
+    try:
+        return _open(ip, port)
+    except OSError as exc:
+        if exc.errno in _NO_IPV6 and ip == ipaddress.IPv6Address("::"):
+            return bind_peer_sockets("0.0.0.0", port)  # noqa: S104 # both peer sockets face the cluster
+        raise
 
 
 def _open(ip: ipaddress.IPv4Address | ipaddress.IPv6Address, port: int) -> PeerSockets:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import io
 import json
 import os
@@ -236,3 +237,32 @@ def test_a_port_in_use_is_reported_with_its_process(doctor: Doctor) -> None:
 
     assert f"--registry-listen {address} is taken by" in output
     assert f"(process {os.getpid()})" in output
+
+
+@pytest.fixture
+def without_ipv6(monkeypatch):
+    """Imitate a kernel that was booted with ipv6.disable=1."""
+
+    class Ipv4Socket(socket.socket):
+        def __init__(self, family=-1, *arguments, **options):
+            if family == socket.AF_INET6:
+                raise OSError(errno.EAFNOSUPPORT, os.strerror(errno.EAFNOSUPPORT))
+            super().__init__(family, *arguments, **options)
+
+    monkeypatch.setattr(socket, "socket", Ipv4Socket)
+
+
+def test_without_ipv6_the_peer_port_is_checked_on_ipv4(doctor, without_ipv6):
+    port = free_port()
+    assert "the ports are free" in doctor("--peer-listen", f"[::]:{port}")[1]
+
+    with socket.create_server(("127.0.0.1", port)):
+        assert f"(process {os.getpid()})" in doctor("--peer-listen", f"[::]:{port}")[1]
+
+
+@pytest.mark.parametrize("flag", ["--registry-listen", "--peer-listen", "--status-listen"])
+def test_without_ipv6_an_ipv6_address_is_not_called_taken(doctor, without_ipv6, flag):
+    _, output = doctor(flag, f"[::1]:{free_port()}")
+
+    assert f"set {flag} to an IPv4 address" in output
+    assert "taken" not in output
