@@ -154,7 +154,7 @@ def _move(out: int, fd: int, pipe: Pipe, offset: int, count: int) -> int:
     This uses splice, or sendfile if the pipe is too small or splice is unavailable.
     """
     moved = None
-    if pipe.is_large_enough:
+    if pipe.is_fit_for_files:
         try:
             if not pipe.pending:
                 pipe.pending = splice(fd, pipe.writer, min(count, pipe.capacity), offset_src=offset)

@@ -17,11 +17,17 @@ PIPE_SIZES = (1 << 20, 256 << 10)
 The kernel refuses to enlarge a pipe once a user's pipes total 64 MiB.
 """
 
-MIN_SLOTS = 16
-"""The fewest slots with which splice is faster than copying.
+MIN_FILE_CAPACITY = 64 << 10
+"""Smallest pipe capacity at which splice sends a file faster than sendfile.
 
-A pipe has one slot for each page of its capacity, and even a small packet takes a whole slot. The kernel
-creates pipes with only two slots once a user exceeds the quota.
+The kernel creates pipes of only two pages once a user exceeds the quota.
+"""
+
+MIN_PACKET_SLOTS = 64
+"""The fewest slots with which splice relays packets about as cheaply as a copy.
+
+A pipe has one slot for each page of its capacity, and even a small packet takes a whole slot. With pages of
+64 kB, the largest pipe has 16 slots.
 """
 
 
@@ -45,8 +51,12 @@ class Pipe:
             self.capacity = fcntl.fcntl(self.writer, fcntl.F_GETPIPE_SZ)
 
     @property
-    def is_large_enough(self) -> bool:
-        return self.capacity >= MIN_SLOTS * resource.getpagesize()
+    def is_fit_for_files(self) -> bool:
+        return self.capacity >= MIN_FILE_CAPACITY
+
+    @property
+    def is_fit_for_packets(self) -> bool:
+        return self.capacity >= MIN_PACKET_SLOTS * resource.getpagesize()
 
     def close(self) -> None:
         """Close both ends, discarding pending bytes."""

@@ -128,8 +128,8 @@ class _Relay:
     def forward(self, count: int) -> None:
         """Pass on up to `count` bytes, until either socket would block.
 
-        With pages of 64 kB, a pipe may hold only 16 packets. A batch then fills the buffer dozens of times,
-        so this loop does no bookkeeping, and the cork joins its small writes.
+        A pipe may hold only a few dozen packets, so a batch can fill the buffer many times. This loop
+        therefore does no bookkeeping, and the cork joins its small writes.
 
         Raises:
             OSError: the peer's socket has ended, or cannot be read.
@@ -223,7 +223,7 @@ class SocketCopier:
         too small.
         """
         with closing(Pipe()) as pipe:
-            if not pipe.is_large_enough:
+            if not pipe.is_fit_for_packets:
                 return False
             try:
                 await self._relay(source, _PipeBuffer(pipe, self._splice_call), writer, stop)

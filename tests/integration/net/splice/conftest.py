@@ -1,4 +1,5 @@
 import random
+import resource
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 
@@ -6,6 +7,12 @@ import pytest
 import trio
 
 Pair = tuple[trio.socket.SocketType, trio.socket.SocketType]
+
+
+@pytest.fixture(autouse=True)
+def small_pages(monkeypatch):
+    """Make relays splice, whatever this machine's page size is."""
+    monkeypatch.setattr(resource, "getpagesize", lambda: 4096)
 
 
 @pytest.fixture

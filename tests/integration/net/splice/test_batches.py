@@ -5,14 +5,12 @@ import fcntl
 import os
 import resource
 import socket
-from contextlib import closing
 
 import pytest
 import trio
 import trio.testing
 
 from fakes.blob_sources import ScriptedSegment, ScriptedStream
-from spegel_gossip.net.splice import pipes
 from spegel_gossip.net.splice.pump import Pump
 
 PACKET = 1448
@@ -107,11 +105,18 @@ async def test_a_relay_works_in_a_sandbox_that_forbids_ioctl(peer, batches, monk
     assert batches == [SIZE]
 
 
-@pytest.mark.parametrize(("slots", "is_used"), [(2, False), (16, True)])
-def test_a_pipe_of_large_pages_is_judged_by_its_slots(slots, is_used, monkeypatch):
-    page_bytes = 64 << 10
-    monkeypatch.setattr(resource, "getpagesize", lambda: page_bytes)
-    with closing(pipes.Pipe()) as pipe:
-        pipe.capacity = slots * page_bytes
+@pytest.mark.parametrize(("page_kib", "is_spliced"), [(4, True), (16, True), (64, False)])
+async def test_a_relay_copies_if_large_pages_leave_a_pipe_few_slots(page_kib, is_spliced, peer, monkeypatch):
+    splice, calls = os.splice, []
 
-        assert pipe.is_large_enough is is_used
+    def recorded_splice(*arguments, **options):
+        calls.append(arguments)
+        return splice(*arguments, **options)
+
+    monkeypatch.setattr(os, "splice", recorded_splice)
+    monkeypatch.setattr(resource, "getpagesize", lambda: page_kib << 10)
+    peer.sending.sendall(peer.data)
+
+    await peer.relay()
+
+    assert bool(calls) is is_spliced
