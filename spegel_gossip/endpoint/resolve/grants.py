@@ -138,6 +138,9 @@ class Grants:
         Programs such as nerdctl and BuildKit withhold their login from a mirror, so their pulls seem to use
         containerd's own. They normally store their images in another namespace of containerd.
         """
+        # containerd downloads a digest once at a time, so the registry may have refused the earlier logins.
+        for earlier in [one for one in self._downloads if one[0].digest == image.digest]:
+            del self._downloads[earlier]
         if login.can_have_grants:
             self._downloads[image, login.grant_key] = self._cluster_ms()
 

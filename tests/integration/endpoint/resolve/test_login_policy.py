@@ -266,9 +266,9 @@ async def test_a_login_beyond_the_budget_is_not_taken_for_a_pull_without_one(gua
     await guarded.add(NEW, SOURCE)
     assert not await Pod(guarded, "known").is_served()
     monkeypatch.setattr(grants, "HASH_BURST", 0)
-    await Pod(guarded, "known").download(OLD)
-    await Pod(guarded, "new").download(OLD)
-    await guarded.add(OLD, SOURCE)
+    for password in ("known", "new"):
+        await Pod(guarded, password).download(OLD)
+        await guarded.add(OLD, SOURCE)
 
     served = [await Pod(guarded, password).is_served() for password in ("new", None, "known")]
 

@@ -129,6 +129,13 @@ async def test_only_a_known_login_whose_manifest_is_stored_in_time_earns_a_grant
     assert bool(node.hashed) == (login == RIGHT)
 
 
+async def test_a_login_whose_download_has_failed_earns_no_grant_from_the_next_download(node):
+    node.grants.requested(IMAGE, WRONG)
+    await node.pull(RIGHT)
+
+    assert [await node.grants.allows(IMAGE, login) for login in (WRONG, RIGHT)] == [False, True]
+
+
 async def test_pods_that_start_together_share_one_hash(node):
     async with trio.open_nursery() as pods:
         for _ in range(5):
