@@ -85,6 +85,21 @@ def test_pulls_through_a_cache_below_a_path_do_not_wait_for_a_firewalled_registr
     assert set(dropped) == {0}
 
 
+@pytest.mark.matrix
+def test_a_gateway_error_of_the_only_reachable_cache_is_covered_at_once(bench, request):
+    cache, registry = open_cache(bench), bench.front()
+    cache.api_root = "/v2/hub/"
+    bench.registry.namespace.close_port(registry.port, "tcp")
+    request.addfinalizer(bench.registry.namespace.heal)
+    bench.start(f"{cache.url}/v2/hub", f"{registry.url}/v2", settings="override_path = true")
+    image = bench.hold("v1")
+    back_off()  # until the latest check has expired
+
+    cache.rule = lambda _request: 502
+
+    assert pull(bench.puller, bench.name("v1")) == result(image)
+
+
 def test_a_filtered_layer_is_not_served_under_another_name(bench):
     bench.start(bench.registry.url, arguments=["--registry-filter=/secret/"])
     shared, bench.repository = bench.hold("v1"), "secret/app"
