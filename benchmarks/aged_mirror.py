@@ -137,12 +137,11 @@ class Ageing:
                 self._pull_and_remove(image, content, trio.current_time() - age)
             self._owners["Attempts"].manifest_requested(image.name, new_digest(), NOW_MS - 1000 * age)
             self._parts.resolver.catalog.confirm(image.name, image.root.digest, NOW_MS + next(_numbers))
-            self._parts.renewal_schedule.stored(pinned(image.name, image.root.digest), is_renewal=False)
             await trio.lowlevel.checkpoint()
         self._fill("PullSpace._handled Suspects._senders", new_digest, lambda: None)
         self._fill("StickyPulls._promised_until", new_pinned, new_time)
         self._fill("StickyPulls._failed_until", new_digest, new_time)
-        self._fill("Renewals._declined", new_digest, lambda: renewals._Declined(new_tag(), new_time(), False))
+        self._fill("Renewals._renewals", new_digest, lambda: renewals._Renewal(new_pinned(), new_time()))
         self._fill("DiskKeeper._pulls", new_digest, lambda: (0.0, [new_digest() for _ in range(LAYERS)]))
         tables = "DiskKeeper.losses Slots._ended Region._lookups CopyChecker._verdicts"
         self._fill(tables, new_digest, lambda: (new_time(), None))

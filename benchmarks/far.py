@@ -37,7 +37,7 @@ UPDATED_LAYERS = 2
 
 MEGABITS = 1_000
 
-AIMS = {"new": 1.05, "small layers": 1.05, "herd": 1.15}
+AIMS = {"held": 0.6, "new": 1.05, "small layers": 1.05, "herd": 1.05}
 """The longest time relative to no mirror, with a registry 80 ms away."""
 
 

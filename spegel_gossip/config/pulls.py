@@ -74,9 +74,9 @@ class PullSettings:
     )
     renew_manifests: bool = setting.switch(
         "renew-manifests",
-        "Some registries delete images that nobody downloads. So if no node has downloaded an image's "
-        "manifests from the registry for 12 hours, the next pull gets them from the registry instead of a "
-        "peer. This setting does not apply to Docker Hub, which counts such downloads against its rate "
+        "If the registry has resolved a pull, containerd downloads that pull's manifests from the registry "
+        "instead of a peer. The registry can then block a vulnerable image, and does not delete an image as "
+        "unused. This setting does not apply to Docker Hub, which counts such downloads against its rate "
         "limit.",
         default=True,
         has_negative=True,

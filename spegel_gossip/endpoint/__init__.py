@@ -17,7 +17,7 @@ resolve     resolves image names for container runtimes
 sticky      resolves them for podman, CRI-O and skopeo
 tags        resolves tags for other programs
 manifests   loads manifests
-renewals    leaves a manifest to the registry twice a day, so that the registry keeps the image
+renewals    leaves a pull's manifests to the registry that has resolved the pull
 blobs       serves blobs
 reasons     lists every reason for declining a request
 decline     declines a request so that a failed pull reports the registry's error

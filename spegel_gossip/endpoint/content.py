@@ -6,11 +6,13 @@ A mirror and a standalone registry share it. The latter has no resolver and no p
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 
 from spegel_gossip.endpoint.blobs import Blobs
 from spegel_gossip.endpoint.clients import Client
 from spegel_gossip.endpoint.manifests import Manifests, VerifiedManifest
+from spegel_gossip.endpoint.reasons import DeclineReason
 from spegel_gossip.endpoint.renewals import Renewals
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.endpoint.responses import (
@@ -29,11 +31,12 @@ from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.interfaces.content import ContentStore, ContentStoreError
 from spegel_gossip.interfaces.routing import RoutingError, TagRouter
 from spegel_gossip.interfaces.transfer import BlobFetcher
+from spegel_gossip.net.http.connection import Connection
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.range import parse_range_header
 from spegel_gossip.oci.reach import Reach
-from spegel_gossip.oci.request import ApiRequest, BlobRequest, DistributionRequest, ManifestRequest
+from spegel_gossip.oci.request import BlobRequest, ManifestRequest
 from spegel_gossip.probes.login import LoginIdentity
 
 _BY_DIGEST = {
@@ -41,7 +44,6 @@ _BY_DIGEST = {
     ResponseOutcome.LOCAL: "the requested digest is on this node",
     ResponseOutcome.PEER: "the requested digest is on a peer",
 }
-_API_HEADERS = {"Content-Type": "application/json", "Docker-Distribution-Api-Version": "registry/2.0"}
 
 
 class ContentFinder:
@@ -78,7 +80,7 @@ class ContentFinder:
 
     async def respond(
         self,
-        request: DistributionRequest,
+        request: ManifestRequest | BlobRequest,
         *,
         is_head: bool,
         range_header: str | None,
@@ -86,6 +88,7 @@ class ContentFinder:
         may_hang: bool,
         login: LoginIdentity | None = None,
         ns: str | None = None,
+        connection: Connection | None = None,
     ) -> RegistryResponse:
         """Return the response to a request. The caller sends it and closes its body.
 
@@ -95,8 +98,6 @@ class ContentFinder:
         Raises:
             SpegelGossipError: the request cannot be served; `error_response` maps it to a response.
         """
-        if isinstance(request, ApiRequest):
-            return RegistryResponse(Kind.OTHER, 200, _API_HEADERS, b"{}", ResponseOutcome.LOCAL)
         reference = request.reference if isinstance(request, ManifestRequest) else request.digest
         scope = self._reach if self._config.repository_scope else None
         try:
@@ -122,36 +123,50 @@ class ContentFinder:
             manifest, why = await self._sticky.resolve(
                 request.name, client, resolver, partial(self._manifest, request, client, is_head=True)
             )
+        elif isinstance(reference, Digest) and not is_head:
+            await resolver.record_download(request.name, reference, login)
+            await self._decline_renewal(request, reference, ns=ns, connection=connection, login=login)
+            manifest = await resolver.fetch_manifest(request.name, reference, self._manifests)
+            why = _BY_DIGEST[manifest.outcome]
         else:
-            manifest, why = await self._manifest_for_runtime(
-                request, resolver, is_head=is_head, may_hang=may_hang, login=login, ns=ns
-            )
+            manifest, why = await self._resolve(request, resolver, may_hang=may_hang, login=login)
         self._record_references(request, (manifest.digest, *manifest.children))
         return _manifest_response(manifest).with_decision(why)
 
-    async def _manifest_for_runtime(
+    async def _decline_renewal(
         self,
         request: ManifestRequest,
-        resolver: Resolver,
+        digest: Digest,
         *,
-        is_head: bool,
-        may_hang: bool,
-        login: LoginIdentity | None,
         ns: str | None,
-    ) -> tuple[VerifiedManifest, str]:
-        """Return the manifest that a container runtime requested, and a short reason for serving it.
+        connection: Connection | None,
+        login: LoginIdentity | None,
+    ) -> None:
+        """Raise `DeferredToRegistryError` if the registry should send a manifest that a runtime downloads.
 
-        A runtime resolves an image name with a `HEAD` request or a request by tag. `resolver` may refuse
-        these requests, which makes the runtime ask the upstream registry instead.
+        A runtime that sends no `ns`, such as Docker, would then take the layers from the registry too.
+        """
+        if self._renewals is None or not ns or connection is None:
+            return
+        if await self._renewals.must_renew(
+            request.name, digest, self._manifests, ns=ns, connection=connection, login=login
+        ):
+            if self._config.repository_scope:
+                with suppress(SpegelGossipError):
+                    manifest = await self._manifests.get(digest, may_lease=False)
+                    self._record_references(request, [*manifest.children])
+            raise DeferredToRegistryError(DeclineReason.RENEWAL)
+
+    async def _resolve(
+        self, request: ManifestRequest, resolver: Resolver, *, may_hang: bool, login: LoginIdentity | None
+    ) -> tuple[VerifiedManifest, str]:
+        """Return the manifest for a runtime's `HEAD` or request by tag, and a short reason for serving it.
+
+        `resolver` may decline the request, which makes the runtime ask the upstream registry instead.
         """
         name = request.name
-        if name.digest is not None and not is_head:
-            fetch = partial(resolver.fetch_manifest, name, name.digest, self._manifests, login=login)
-            if self._renewals is None:
-                manifest = await fetch()
-            else:
-                manifest = await self._renewals.serve_or_renew(name, name.digest, fetch, ns=ns)
-            return manifest, _BY_DIGEST[manifest.outcome]
+        if self._renewals is not None:
+            self._renewals.name_requested(name)
         try:
             return await resolver.resolve(name, self._manifests, may_hang=may_hang, login=login)
         except DeferredToRegistryError as deferred:

@@ -137,6 +137,7 @@ class Decliner:
         *,
         download_slots: Callable[[], int] = lambda: DEFAULT_SLOTS,
         on_download: Callable[..., None] = lambda **_: None,
+        on_redirect: Callable[[Digest], None] = lambda _digest: None,
     ) -> None:
         """`on_download` learns whether each declined download `is_redirected`, and so keeps its slot."""
         self._next_host = next_host
@@ -144,6 +145,7 @@ class Decliner:
         self._store = store
         self._download_slots = download_slots
         self._on_download = on_download
+        self._on_redirect = on_redirect
         self._downloads: BoundedTable[str, _RedirectedDownloads] = BoundedTable(MAX_REPOSITORIES)
         """Those of each repository's latest pull."""
 
@@ -193,7 +195,10 @@ class Decliner:
             if url is not None and pull and not await pull.admit(name.digest, self._is_arriving):
                 url = None
             self._on_download(is_redirected=url is not None)
-            return _bad_gateway(miss) if url is None else _redirect(miss, url)
+            if url is None:
+                return _bad_gateway(miss)
+            self._on_redirect(name.digest)
+            return _redirect(miss, url)
         if not containerd.ranks_errors:
             return replace(miss, status=404, message="")
         if self._is_slow_to_fail(name):
@@ -229,8 +234,7 @@ def url_at(host: RegistryEndpoint, path: str, registry: str) -> str:
 
 def decline_test(request: ManifestRequest | BlobRequest, *, location: str = "") -> RegistryResponse:
     """Decline a request of one of the mirror's own test pulls, with a redirect or else with a 404."""
-    kind = Kind.MANIFEST if isinstance(request, ManifestRequest) else Kind.BLOB
-    miss = error_response(DeferredToRegistryError(DeclineReason.TEST_PULL), kind)
+    miss = error_response(DeferredToRegistryError(DeclineReason.TEST_PULL), Kind.of(request))
     return _redirect(miss, location) if location else miss
 
 

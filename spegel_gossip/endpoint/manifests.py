@@ -50,9 +50,6 @@ class VerifiedManifest:
 
     is_index: bool = False
 
-    is_stored: bool = False
-    """Whether this node's runtime has the manifest. That of a warm image is local, but hidden from it."""
-
 
 async def may_be_manifest(blob: BlobReader | BlobStream) -> bool:
     """Return False if a blob's size or first bytes show that it is not a manifest."""
@@ -95,11 +92,6 @@ class Manifests:
             RoutingError: no node can serve the digest.
             NotAManifestError: the content is not a manifest.
         """
-        manifest = await self._load(digest, may_lease=may_lease)
-        is_stored = manifest.outcome is ResponseOutcome.LOCAL and digest not in self._store.hidden()
-        return replace(manifest, is_stored=is_stored)
-
-    async def _load(self, digest: Digest, *, may_lease: bool) -> VerifiedManifest:
         cached = self._cached.get(digest)
         if cached is not None:
             self._cached.move_to_end(digest)

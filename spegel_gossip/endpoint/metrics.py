@@ -43,8 +43,8 @@ DELIVERIES = Counter(
 
 RENEWALS = Counter(
     "spegel_gossip_registry_renewals",
-    "Manifests that the mirror deliberately made containerd download from the registry, because some "
-    "registries delete images that nobody has pulled recently.",
+    "Manifests that the mirror left to the registry because the registry had resolved the pull. The outcome "
+    "is `stored` if the registry sent the manifest, and `failed` if a peer had to send it instead.",
     ["outcome"],
 )
 

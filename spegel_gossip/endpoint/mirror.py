@@ -94,7 +94,7 @@ class Mirror:
         if containerd and token is None and (response := self.logins.challenge(parsed, request)):
             return response
         login = self.logins.login_of(token) if request.method == "HEAD" or is_download(request) else None
-        return await self._look_up(parsed, request, client, containerd, until_sent, login=login)
+        return await self._look_up(parsed, exchange, client, containerd, until_sent, login=login)
 
     async def decline(
         self, error: RegistryResponse, parsed: ManifestRequest | BlobRequest, exchange: Exchange
@@ -109,7 +109,7 @@ class Mirror:
     async def _look_up(
         self,
         parsed: ManifestRequest | BlobRequest,
-        request: Request,
+        exchange: Exchange,
         client: Client,
         containerd: ContainerdRelease | None,
         until_sent: ExitStack,
@@ -117,6 +117,7 @@ class Mirror:
         login: LoginIdentity | None,
     ) -> RegistryResponse:
         """Prepare for the request, and return the content. A miss raises an exception."""
+        request = exchange.request
         is_head = request.method == "HEAD"
         if containerd and is_head and isinstance(parsed, ManifestRequest):
             await self._preparation.settle_downloads(parsed.name)
@@ -128,20 +129,31 @@ class Mirror:
             await self._preparation.find_peers()
         if client is Client.RUNTIME and isinstance(parsed, BlobRequest):
             await self._preparation.protect_blob(parsed.digest)
-        response = await self._content.respond(
-            parsed,
-            is_head=is_head,
-            may_hang=containerd is not None and not containerd.has_response_timeout,
-            range_header=request.headers.get("range"),
-            client=client,
-            login=login,
-            ns=request.query().get("ns"),
-        )
+        try:
+            response = await self._content.respond(
+                parsed,
+                is_head=is_head,
+                may_hang=containerd is not None and not containerd.has_response_timeout,
+                range_header=request.headers.get("range"),
+                client=client,
+                login=login,
+                ns=request.query().get("ns"),
+                connection=exchange.connection,
+            )
+        except DeferredToRegistryError:
+            if containerd and await self._awaits_copy(parsed, is_head=is_head):
+                return ask_again(request)
+            raise
         self._gate.served(parsed, client, is_head=is_head)
-        manifest = parsed.name.digest if isinstance(parsed, ManifestRequest) and not is_head else None
-        if containerd and manifest and not await self._preparation.take_over_copy(manifest):
+        if containerd and await self._awaits_copy(parsed, is_head=is_head):
             return ask_again(request)
         return response
+
+    async def _awaits_copy(self, parsed: ManifestRequest | BlobRequest, *, is_head: bool) -> bool:
+        """Let a manifest's download take over a warm image. Return True if it must wait even longer."""
+        if is_head or not isinstance(parsed, ManifestRequest) or parsed.name.digest is None:
+            return False
+        return not await self._preparation.take_over_copy(parsed.name.digest)
 
 
 def _record(ledger: Ledger, parsed: ManifestRequest | BlobRequest, request: Request) -> None:

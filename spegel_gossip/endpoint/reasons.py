@@ -66,8 +66,8 @@ class DeclineReason(Enum):
     FOREIGN_MANIFEST = "no node holds the manifest for this repository"
     """Otherwise a login for one repository would open the manifests of all others."""
 
-    RENEWAL = "the registry must see a download, or it may delete the image"
-    """The mirror has the manifest, but the registry has not sent it for twelve hours."""
+    RENEWAL = "the registry that resolves a name also sends its manifests"
+    """The registry can then block the image, and sees that the image is in use."""
 
     # -- podman and its relatives, which cannot fall back once they have a manifest: `sticky.py`
     NOT_PUBLIC = "the image is not known to be public"

@@ -1,77 +1,81 @@
-"""Leaves a manifest to the registry twice a day, so that the registry does not take its image for unused.
+"""If the registry has resolved a pull, containerd downloads that pull's manifests from the registry.
 
-Registries can delete what nobody has pulled for some days, and peers hide every download but the first. In a
-*renewal*, the mirror declines a manifest that it could serve. containerd then sends the very request that it
-would send with no mirror, with the pod's login, and gets the layers from peers as usual.
+Such a download is a *renewal*. It is the very request that containerd would send with no mirror, with the
+pod's login. Configs and layers still come from peers. The registry needs that request for two reasons:
 
-| registry | what dates an image's last pull |
-|---|---|
-| Harbor, zot | a manifest's `GET`, and not its `HEAD` |
-| Nexus | a `GET` or `HEAD` of each asset, at most once in an interval |
-| Artifactory | the downloads of the manifest's file; its documents do not say whether a `HEAD` counts |
-| ECR | a pull, which it may record only once a day; its documents name no request |
+- A resolved name is not an approval. Harbor answers the `HEAD` for a vulnerable image's index, and refuses
+  only the `GET` of the platform's manifest.
+- Registries delete what nobody has pulled for some days. Harbor and zot count only a manifest's `GET`.
 
-Docker Hub is left out. It counts these downloads against its limit, and has suspended its plan to delete
-inactive images. What counts is the host that would respond, and not the image's name.
+Docker Hub is left out, because it counts these downloads against its rate limit. What matters is the host
+that would respond, and not the image's name.
+
+The mirror never sees the registry's response, so a failed renewal may have been a refusal. Peers *cover* a
+renewal, by sending the manifest after all, only on this evidence:
+
+- One attempt keeps repeating a redirected download, as containerd does after a 429.
+- The kubelet retries the pull, and `DownloadTest` shows that the registry fails.
+- An operator has declared an outage.
 """
 
 from __future__ import annotations
 
-import math
+import weakref
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
-from typing import Final, Protocol
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Final
 
 import structlog
 import trio
 
 from spegel_gossip.endpoint import metrics
-from spegel_gossip.endpoint.manifests import VerifiedManifest
-from spegel_gossip.endpoint.reasons import DeclineReason
-from spegel_gossip.endpoint.responses import DeferredToRegistryError
-from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.endpoint.manifests import Manifests
+from spegel_gossip.endpoint.resolve.outages.downloads import DownloadTest
+from spegel_gossip.endpoint.resolve.resolver import Resolver
+from spegel_gossip.endpoint.resolve.upstreams import RATE_WINDOW
+from spegel_gossip.endpoint.responses import NotAManifestError
 from spegel_gossip.interfaces.content import BlobAdded, ContentEvent
+from spegel_gossip.interfaces.routing import RoutingError
 from spegel_gossip.ledger.attempts import RETRY_AFTER
+from spegel_gossip.net.http.connection import Connection
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.reference import Reference
+from spegel_gossip.oci.reference import Reference, pinned, repository_of
+from spegel_gossip.probes.login import NO_LOGIN, LoginIdentity
+from spegel_gossip.probes.results import PULL_WAIT
 from spegel_gossip.util.bounded import BoundedTable
 
 log = structlog.get_logger(__name__)
 
-MAX_DECLINES: Final = 2
-"""One without credentials, and one after the registry's challenge.
+MAX_RENEWAL_REDIRECTS: Final = 3
+"""Redirects of one attempt's download after which a further request shows a rate limit.
 
-At the limit, the mirror serves the manifest. containerd repeats a redirected request after a 429, so a rate
-limit does not fail the pull.
+Challenges cause repeats too, so this is as many as possible. containerd sends a host five requests, of which
+the policy `login` takes one, and the cover needs one.
 """
 
-FAILURE_BACKOFF: Final = 1800.0
-"""Seconds after a failed renewal in which a node renews nothing at that registry.
+RENEWAL_MEMORY: Final = 1_800.0
+"""Seconds for which a failed renewal is remembered. This outlasts a hung download and the kubelet's wait."""
 
-This outlasts a download that hangs until containerd gives up, plus the kubelet's longest back-off.
-"""
-
-MAX_DECLINED: Final = 1_024
-"""Manifests that wait for the store, and registries that have failed. At the limit, a renewal comes early."""
-
-
-class RenewalTimes(Protocol):
-    """Implemented by `RenewalSchedule`, which documents these methods."""
-
-    async def claim(self, manifest: Reference) -> bool: ...
-    def began(self, manifest: Reference) -> None: ...
-    def stored(self, manifest: Reference, *, is_renewal: bool) -> None: ...
+MAX_RENEWALS: Final = 1_024
+"""Renewals whose manifest is not stored yet. At the limit, the oldest needs one more retry to be covered."""
 
 
 @dataclass(slots=True)
-class _Declined:
+class _Renewal:
+    """The latest attempt to download a manifest. `began_at` is the time of the first attempt."""
+
     name: Reference
     began_at: float
 
-    is_renewal: bool
-    """False if the cluster lacked the manifest. That download postpones the next renewal too."""
+    connection: weakref.ref[Connection] | None = None
+    """Identifies the attempt, because each pull has an HTTP client of its own."""
 
-    declines: int = 1
+    redirects: int = 0
+    is_covered: bool = False
+
+    has_probe_downloaded: bool = False
+    """Whether a probe may have used up a rate limit, and so failed this attempt. The next gets no probe."""
 
     @property
     def age(self) -> float:
@@ -81,82 +85,96 @@ class _Declined:
 class Renewals:
     def __init__(
         self,
-        schedule: RenewalTimes,
-        can_use_registry: Callable[[Reference], bool],
+        resolver: Resolver,
         is_left_out: Callable[[str], Awaitable[bool]],
+        on_renewal: Callable[[Reference], None],
     ) -> None:
-        """`can_use_registry` says whether the registry has resolved a manifest's pull, and seems healthy.
-
-        `is_left_out` says whether Docker Hub, or no host at all, would get a registry's downloads.
-        """
-        self._schedule = schedule
+        """`is_left_out` says whether Docker Hub, or no host at all, would get a registry's downloads."""
+        self._resolver = resolver
         self._is_left_out = is_left_out
-        self._can_use_registry = can_use_registry
-        self._declined: BoundedTable[Digest, _Declined] = BoundedTable(MAX_DECLINED)
+        self._on_renewal = on_renewal
+        self._renewals: BoundedTable[Digest, _Renewal] = BoundedTable(MAX_RENEWALS)
         """By digest alone, because containerd never downloads one digest twice in parallel."""
 
-        self._failed_at: BoundedTable[str, float] = BoundedTable(MAX_DECLINED)
-
-    async def serve_or_renew(
+    async def must_renew(
         self,
         name: Reference,
         digest: Digest,
-        fetch: Callable[[], Awaitable[VerifiedManifest]],
+        manifests: Manifests,
         *,
-        ns: str | None,
-    ) -> VerifiedManifest:
-        """Return the result of `fetch` for a runtime's download, unless the registry should send it.
+        ns: str,
+        connection: Connection,
+        login: LoginIdentity | None,
+    ) -> bool:
+        """Return whether a manifest's download is left to the registry.
 
-        `fetch` runs in either case, so that a renewal confirms a tag and earns a grant like any download.
         `ns` is the pod's spelling of the registry, by which containerd chooses its hosts.
-
-        Raises:
-            DeferredToRegistryError: this download is a renewal.
         """
-        if await self._is_left_out(ns or name.registry):
-            return await fetch()
-        try:
-            manifest = await fetch()
-        except SpegelGossipError:
-            self._begin(name, digest, is_renewal=False)
-            raise
-        # A client that asks for a stored manifest writes to another store, where no result would be seen.
-        if not manifest.is_stored and await self._renews(name, digest):
-            raise DeferredToRegistryError(DeclineReason.RENEWAL)
-        return manifest
+        resolver = self._resolver
+        may_cover = resolver.may_cover_download(name)
+        is_declared_down = may_cover and resolver.upstreams.is_declared_down(name)
+        if resolver.blobs.lacks_registry(digest) or is_declared_down or await self._is_left_out(ns):
+            self._renewals.pop(digest, None)
+            return False
+        renewal, failed = self._join(name, digest, connection)
+        is_in_doubt = failed is not None or renewal.redirects == MAX_RENEWAL_REDIRECTS
+        if may_cover and is_in_doubt and not renewal.is_covered:
+            with trio.move_on_after(PULL_WAIT), suppress(RoutingError, NotAManifestError):
+                manifest = await manifests.get(digest, may_lease=False)
+                renewal.is_covered = await self._has_evidence(renewal, failed, login)
+                if renewal.is_covered and manifest.is_index and failed is not None:
+                    for child in manifest.children:  # so that each is tested without another failed attempt
+                        self._renewals[child] = replace(failed, name=pinned(name, child))
+        if renewal.is_covered:
+            log.warning("the registry fails to send a manifest, so it comes from peers", image=str(name))
+            return False
+        self._on_renewal(name)
+        return True
+
+    def name_requested(self, name: Reference) -> None:
+        """Record that another attempt begins, in case its client reuses a connection."""
+        for renewal in self._renewals.values():
+            if repository_of(renewal.name) == repository_of(name):
+                renewal.connection = None
+
+    def redirected(self, digest: Digest) -> None:
+        if renewal := self._renewals.get(digest):
+            renewal.redirects += 1
 
     async def on_content(self, event: ContentEvent) -> None:
         if not isinstance(event, BlobAdded) or event.is_hidden:
             return
-        declined = self._declined.pop(event.digest, None)
-        if declined is not None and declined.age < FAILURE_BACKOFF:
-            self._schedule.stored(declined.name, is_renewal=declined.is_renewal)
-            metrics.RENEWALS.labels("stored").inc(declined.is_renewal)
+        if renewal := self._renewals.pop(event.digest, None):
+            metrics.RENEWALS.labels("failed" if renewal.is_covered else "stored").inc()
 
-    async def _renews(self, name: Reference, digest: Digest) -> bool:
-        is_usable = self._can_use_registry(name)
-        earlier = self._declined.pop(digest, None)
-        if earlier is not None and earlier.is_renewal and earlier.age < FAILURE_BACKOFF:
-            is_repeated = earlier.name == name and earlier.age < RETRY_AFTER
-            if is_usable and is_repeated and earlier.declines < MAX_DECLINES:
-                earlier.declines += 1
-                self._declined[digest] = earlier
-                return True
-            self._failed_at[earlier.name.registry] = trio.current_time()
-            metrics.RENEWALS.labels("failed").inc()
-            log.warning("the registry did not send a manifest, so it comes from peers", image=str(name))
-        if not is_usable or self._is_backing_off(name.registry) or not await self._schedule.claim(name):
-            return False
-        self._begin(name, digest, is_renewal=True)
-        return True
+    def _join(
+        self, name: Reference, digest: Digest, connection: Connection
+    ) -> tuple[_Renewal, _Renewal | None]:
+        """Return a request's attempt. For the first request of a retry, also return the failed attempt."""
+        attempt = _Renewal(name, trio.current_time(), weakref.ref(connection))
+        earlier = self._renewals.get(digest)
+        failed = None
+        if earlier is not None and earlier.name == name and earlier.age < RENEWAL_MEMORY:
+            if earlier.connection == attempt.connection:
+                return earlier, None
+            attempt.began_at = earlier.began_at
+            if earlier.age >= RETRY_AFTER and not earlier.has_probe_downloaded:
+                failed = earlier
+        self._renewals[digest] = attempt
+        return attempt, failed
 
-    def _begin(self, name: Reference, digest: Digest, *, is_renewal: bool) -> None:
-        self._declined[digest] = _Declined(name, trio.current_time(), is_renewal)
-        self._schedule.began(name)
-
-    def _is_backing_off(self, registry: str) -> bool:
-        """Only renewals count, because a pod with a broken image would otherwise suspend them for good."""
-        return trio.current_time() - self._failed_at.get(registry, -math.inf) < FAILURE_BACKOFF or any(
-            one.is_renewal and one.name.registry == registry and RETRY_AFTER <= one.age < FAILURE_BACKOFF
-            for one in self._declined.values()
-        )
+    async def _has_evidence(
+        self, renewal: _Renewal, failed: _Renewal | None, login: LoginIdentity | None
+    ) -> bool:
+        test = DownloadTest(self._resolver.upstreams.probes, renewal.name)
+        if failed is None:
+            # containerd can also repeat a download that is refused with 401.
+            return not await test.is_refused()
+        login = await self._resolver.effective_login(renewal.name, login or NO_LOGIN)
+        # A redirected download would have shown a rate limit by its repeats.
+        if await test.is_failing(login, may_be_limited=failed.redirects == 0):
+            return True
+        if test.has_downloaded:
+            renewal.has_probe_downloaded = True
+            await trio.sleep(RATE_WINDOW)
+        return False

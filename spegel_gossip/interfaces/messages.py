@@ -9,7 +9,6 @@ Each message is declared beside its component:
     swarm/messages.py                  leases, sources and turns
     routing/directory/messages.py      records and lookups
     routing/lookup/fact_sharing.py     facts about images and registries
-    routing/lookup/renewal_schedule.py claims of a manifest's renewal
     membership/declarations/table.py   pauses, outages and purges
     replication/prefetch/messages.py   `prefetch`
     replication/spares/offer.py        spares

@@ -209,13 +209,16 @@ class Attempts:
             attempt.apply(_Event.RETRY)
         return attempt
 
-    def add(self, attempt: PullAttempt) -> None:
+    def add(self, attempt: PullAttempt, expected: Set[Digest] = frozenset()) -> None:
+        """Record a new attempt. `expected` has the digests that its name is known to have had."""
         name = attempt.name
         now_ms = attempt.decided_at_ms
-        for other in self._named(name):
-            if other.state is AttemptState.SERVED and self._is_abandoned(other, now_ms):
+        for other in self._beside(name):
+            is_same_image = other.name == name or not expected.isdisjoint(other.digests)
+            if other.state is AttemptState.SERVED and is_same_image and self._is_abandoned(other, now_ms):
                 other.state = AttemptState.ENDED
-            elif other.state is not AttemptState.SERVED and attempt.state is AttemptState.SERVED:
+        for other in self._named(name):
+            if other.state is not AttemptState.SERVED and attempt.state is AttemptState.SERVED:
                 if other.is_resolved:
                     other.apply(_Event.RETRY)
                 other.digests -= attempt.digests  # The served image must not pass for the registry's.
@@ -321,6 +324,10 @@ class Attempts:
     def unfinished(self, name: Reference, now_ms: int) -> list[PullAttempt]:
         """Return the recent attempts that were left to the registry, and that no success has followed."""
         return [one for one in self._named(name) if one.state in _UNFINISHED and one.is_recent(now_ms)]
+
+    def names_at_registry(self, name: Reference, now_ms: int) -> set[Reference]:
+        """Return the names of the repository's recent attempts that the registry may still be serving."""
+        return {one.name for one in self._beside(name) if one.state in _AT_REGISTRY and one.is_recent(now_ms)}
 
     def failing(self, now_ms: int) -> Iterator[PullAttempt]:
         """Yield the latest attempt of each held name that containerd keeps failing to resolve."""

@@ -48,7 +48,6 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reach import Reach
 from spegel_gossip.pullpath.containerd_config.checks import ConfigurationWatcher
 from spegel_gossip.pullpath.model import PullPath
-from spegel_gossip.routing.lookup.renewal_schedule import RenewalSchedule
 from spegel_gossip.stores.containerd.copies.copier import ImageCopier
 from spegel_gossip.stores.containerd.disk.pulls import PullSpace
 from spegel_gossip.stores.containerd.store import ContainerdStore
@@ -75,7 +74,6 @@ class Parts(InspectedParts):
     host_port_guard: HostPortGuard | None
     pull_path: PullPath
     renewals: Renewals
-    renewal_schedule: RenewalSchedule
     status_listeners: tuple[socket.socket, ...]
     credentials: Credentials
     datagrams: Datagrams
@@ -126,10 +124,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
     copier = _make_copier(config, machine, routing, resolver, swarm, pull_space)
 
     proof = make_pull_proof(config, storage.containerd, resolution, routing.declarations.is_paused)
-    schedule = RenewalSchedule(
-        routing.lookup, client=wire.client, server=wire.server, cluster_clock=clock.now
-    )
-    renewals = make_renewals(schedule, resolver, resolution.path.prober.endpoints_of)
+    renewals = make_renewals(resolver, resolution.path.prober.endpoints_of, swarm.engine.pulls)
     mirror = make_mirror(
         config,
         storage,
@@ -159,7 +154,6 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         host_port_guard=guard,
         pull_path=resolution.path,
         renewals=renewals,
-        renewal_schedule=schedule,
         status_listeners=status_listeners,
         store=store,
         credentials=wire.credentials,

@@ -72,6 +72,7 @@ def make_mirror(
         storage.store,
         download_slots=resolution.path.download_slots,
         on_download=swarm.engine.slots.declined,
+        on_redirect=renewals.redirected,
     )
     tester = None if resolution.opinion is None else resolution.opinion.tester
     return Mirror(

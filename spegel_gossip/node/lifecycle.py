@@ -211,7 +211,6 @@ def _start_subscribers(parts: Parts, tasks: Supervisor, prefetching: PrefetchCon
     tasks.subscribe("renewals", parts.renewals.on_content)
     tasks.subscribe("prefetch-jobs", prefetching.jobs.on_content)
     tasks.subscribe("ledger", make_ledger_feed(parts).on_content)
-    tasks.start_soon("renewals", parts.renewal_schedule.run)
     tasks.start_soon("prefetch-jobs", prefetching.jobs.run)
     tasks.start_soon("prefetch-campaigns", prefetching.campaigns.run)
 

@@ -16,7 +16,7 @@ from simulation.rollouts import (
     ThinUplink,
     measuring_pulls,
 )
-from simulation.scenario import Site, layers
+from simulation.scenario import Image, Pull, Site, layers
 
 RARE_ROLLOUTS = {6: BusyHerd, 10: SlowHolder, 12: FarHerd, 14: ThinUplink, 16: SlowLeaseHolder}
 """By the seed's remainder after division by 20."""
@@ -24,18 +24,42 @@ RARE_ROLLOUTS = {6: BusyHerd, 10: SlowHolder, 12: FarHerd, 14: ThinUplink, 16: S
 SITES_CHANCE = 0.25
 FAR_CHANCE = 1 / 3
 TINY_LAYERS_CHANCE = 1 / 3
+BLOCKED_CHANCE = 1 / 3
 
 
 def draw(seed, sites_chance=SITES_CHANCE, far_chance=FAR_CHANCE):
     """An even seed is two rollouts, and an odd one is a series of mishaps. Sites change nothing else."""
     if seed % 2:
-        scenario = Mishaps(seed).scenario()
+        scenario = BlockedImage(f"blocked {seed}").add_to(Mishaps(seed).scenario())
     else:
         rollout = RARE_ROLLOUTS.get(seed % 20, Rollout)(seed)
         scenario = NextImage(f"next {seed}").add_to(rollout.scenario())
         scenario = TinyLayers(f"tiny {seed}").add_to(scenario)
     scenario = Hosting(f"far {seed}").move_registries(scenario, far_chance)
     return Geography(f"sites {seed}").spread(scenario, sites_chance)
+
+
+class BlockedImage(Dice):
+    """Adds an image that node 0 holds, and whose manifest the registry now refuses to another node's pods."""
+
+    def add_to(self, scenario):
+        if not self._chance(BLOCKED_CHANCE):
+            return scenario
+        registry = self._pick(*scenario.registries)
+        image = Image(
+            f"{registry.host}/blocked:v1",
+            layers("blocked", 2000),
+            is_private=registry.has_logins and self._chance(0.5),
+            held_by=(0,),
+            has_index=self._chance(0.7),
+            blocked_with=self._pick(403, 412),
+        )
+        node = self._rng.randrange(1, len(scenario.nodes))
+        at = self._pick(*scenario.events).at
+        delays = self._pick([0], [0, 0], [0, 0.5, 1, 1.5])
+        pulls = [Pull(at + delay, node, image.name, has_login=True, retries=1) for delay in delays]
+        events = sorted([*scenario.events, *pulls], key=lambda event: event.at)
+        return replace(scenario, images=(*scenario.images, image), events=tuple(events))
 
 
 class TinyLayers(Dice):

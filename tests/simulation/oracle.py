@@ -90,6 +90,7 @@ class _Judge:
             if one.image.name == pull.name
         ]
         self._is_private = any(one.image.is_private for one in pushes)
+        self._is_blocked = any(one.image.blocked_with for one in pushes)
         self._is_allowed = pull.has_login or not self._is_private
         self._registry_faults = registry_faults(self._scenario, pull)
         self._timing = Timing(verdict, position)
@@ -119,6 +120,8 @@ class _Judge:
 
     def _wrong(self):
         attempt = self._attempts[-1]
+        if attempt.digest and self._is_blocked and not self._may_escape_block(attempt):
+            return "it gets an image that the registry blocks"
         if attempt.digest is None or not attempt.is_resolved_by_mirror:
             return None
         current = self._digests_between(attempt.started_at, attempt.ended_at)
@@ -147,6 +150,19 @@ class _Judge:
         if not self._may_resolve(attempt):
             return "it gets an old image" if self._is_allowed else "it succeeds without a login"
         return self._rollback(attempt)
+
+    def _may_escape_block(self, attempt):
+        """A block does not apply to a spare, to an image that the node has, or in an outage."""
+        on_node = [one for pull, one in self._attempts_of_name() if pull.node == self._pull.node]
+        is_on_node = any(one.digest and one.started_at < attempt.started_at for one in on_node)
+        if is_on_node or "min-copies" in self._settings:
+            return True
+        is_limited = any(
+            one.kind == 429 and one.requests in {"all", "manifests", "downloads"}
+            for one in self._registry_faults
+            if overlap(one, attempt.started_at, attempt.ended_at)
+        )
+        return self._policy != "registry" and (is_limited or self._may_resolve(attempt))
 
     def _digests_between(self, start, end):
         ends = [at for at, _ in self._versions[1:]] + [math.inf]

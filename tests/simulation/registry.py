@@ -103,6 +103,7 @@ class RegistryModel:
         self._tags = {}
         self._contents = {}
         self._private = set()
+        self._blocked = {}
         self._used_at = {}
         """The latest push or `GET` of each repository's manifests."""
         self.manifest_downloads = Counter()
@@ -118,6 +119,8 @@ class RegistryModel:
         self._contents.setdefault(repository, {}).update({part["digest"]: part for part in built.parts})
         if image.is_private:
             self._private.add(repository)
+        if image.blocked_with:
+            self._blocked[built.manifest["digest"]] = image.blocked_with
         for part in (built.root, built.manifest):
             self._used_at[repository, part["digest"]] = self._wall_clock()
 
@@ -187,6 +190,8 @@ class RegistryModel:
         digest = self._tags.get((repository, reference), reference)
         if digest not in self._contents.get(repository, ()):
             return Response(404)
+        if digest in self._blocked and (request.method, kind) == ("GET", "manifests"):
+            return Response(self._blocked[digest])
         media_type = self._contents[repository][digest]["mediaType"]
         media_type = media_type if kind == "manifests" else "application/octet-stream"
         headers = {"content-type": media_type, "docker-content-digest": digest}

@@ -136,6 +136,8 @@ class Image(_Value):
     """The nodes that pulled the image before their mirrors started."""
     has_index: bool = False
     """Whether the name points to an index, which also lists another platform."""
+    blocked_with: int | None = None
+    """The status with which the registry and its cache refuse only the `GET` of the platform's manifest."""
 
     @property
     def registry(self):

@@ -1,4 +1,4 @@
-"""A registry that deletes unused images sees that the cluster still downloads them."""
+"""The registry that resolves a pull also sends its manifests, so it can block the image and sees its use."""
 
 from dataclasses import replace
 
@@ -12,7 +12,6 @@ from simulation.scenario import (
     Expire,
     Image,
     Node,
-    NodeFault,
     Pull,
     Registry,
     RegistryFault,
@@ -20,7 +19,7 @@ from simulation.scenario import (
     SkipTime,
     layers,
 )
-from simulation.verdict import FAILED
+from simulation.verdict import FAILED, WRONG
 
 NAME = "registry.test/app:v1"
 APP = Image(NAME, layers("app", 2000), held_by=(0,), has_index=True)
@@ -51,7 +50,7 @@ A_WEEK_LATER = (
 
 @pytest.mark.parametrize("can_redirect", [True, False])
 def test_an_image_that_nodes_keep_pulling_stays_in_the_registry(can_redirect):
-    assert run(*A_WEEK_LATER, nodes=4, images=(NEW,), can_redirect=can_redirect) == (2, [1] * 4)
+    assert run(*A_WEEK_LATER, nodes=4, images=(NEW,), can_redirect=can_redirect) == (4, [1] * 4)
 
 
 def test_without_renewals_the_registry_deletes_it():
@@ -61,23 +60,44 @@ def test_without_renewals_the_registry_deletes_it():
 
 
 @pytest.mark.parametrize("image", [APP, NEW], ids=["held", "new"])
-def test_a_herd_costs_one_download(image):
-    assert run(*(Pull(0, node, NAME) for node in range(1, 8)), nodes=8, images=(image,)) == (1, [1] * 7)
+def test_each_node_of_a_herd_downloads_its_own_manifests(image):
+    assert run(*(Pull(0, node, NAME) for node in range(1, 5)), nodes=5, images=(image,)) == (4, [1] * 4)
 
 
-@pytest.mark.parametrize("hung", [1, 2, 3, 4])
-def test_so_does_a_herd_beside_a_hung_mirror(hung):
-    pulls = (Pull(0.1, node, NAME) for node in range(1, 5) if node != hung)
+def test_layers_come_from_peers_under_repository_scope():
+    events = Pull(0, 0, NAME), Pull(3, 1, NAME)
 
-    assert run(NodeFault(0, hung, "mirror hangs"), *pulls, nodes=5) == (1, [1] * 3)
+    assert run(*events, images=(NEW,), settings=(("repository-scope", "true"),)) == (2, [1, 1])
 
 
-@pytest.mark.parametrize(("hours", "downloads"), [(11, 1), (13, 2), (-100, 2)])
-def test_a_renewal_lasts_half_a_day_and_outlives_its_node_and_restarts(hours, downloads):
-    restarts = (NodeFault(3, node, "mirror stops", 1) for node in (0, 2))
-    events = Pull(0, 1, NAME), NodeFault(2, 1, "mirror stops"), *restarts, SkipTime(9, hours * 3600)
+BLOCKED = replace(APP, blocked_with=412)
+TWO_PODS = (Pull(3, 1, NAME, has_login=True, retries=1),) * 2
+BLOCK = Scenario((Node(), Node()), (BLOCKED,), TWO_PODS, WITH_TOKENS, age=3)
+BLOCKS = {
+    "two pods": BLOCK,
+    "several secrets": replace(BLOCK, events=tuple(Pull(turn / 2, 1, NAME, retries=0) for turn in range(5))),
+    "403 for a private image": replace(BLOCK, images=(replace(APP, blocked_with=403, is_private=True),)),
+    "no redirect": replace(BLOCK, can_redirect=False),
+    "policy registry": replace(BLOCK, settings=(("resolve-policy", ".*=registry"),)),
+    "warm image": replace(BLOCK, settings=(("warm", ".*"), ("spare-budget", "1GiB")), age=20),
+    "slow registry": replace(BLOCK, events=(RegistryFault(0, "late", delay=3), TWO_PODS[0])),
+    "guests fail": replace(BLOCK, events=(RegistryFault(0, 503, requests="anonymous"), *TWO_PODS)),
+}
 
-    assert run(*events, Pull(10, 2, NAME)) == (downloads, [1, 1])
+
+@pytest.mark.parametrize("name", BLOCKS)
+def test_a_blocked_image_stays_blocked(name):
+    verdict = judge(BLOCKS[name])
+
+    errors = {one.error for attempts in verdict.mirrored.pulls.values() for one in attempts}
+    assert errors == {f"status {BLOCKS[name].images[0].blocked_with if BLOCKS[name].can_redirect else 502}"}
+    assert verdict.findings == []
+
+
+def test_without_renewals_a_pod_gets_a_blocked_image():
+    verdict = judge(replace(BLOCK, settings=(("renew-manifests", "false"),)))
+
+    assert {one.rule for one in verdict.findings} == {WRONG}
 
 
 def test_a_rate_limit_on_downloads_fails_no_pull():
@@ -85,21 +105,22 @@ def test_a_rate_limit_on_downloads_fails_no_pull():
 
 
 @pytest.mark.parametrize("registries", [WITH_TOKENS, (Registry(),)], ids=["tokens", "open"])
-def test_a_failed_renewal_costs_its_node_one_attempt_and_does_not_count(registries):
-    other = replace(APP, name="registry.test/other:v1")
-    failing = RegistryFault(0, 503, 14, requests="downloads"), Pull(1, 1, NAME), Pull(13, 1, other.name)
-    later = SkipTime(15, 120), Pull(16, 2, NAME)
+@pytest.mark.parametrize(("fault", "can_redirect"), [(503, True), (429, False)])
+def test_peers_cover_the_retry_if_only_downloads_fail(registries, fault, can_redirect):
+    events = RegistryFault(0, fault, requests="downloads"), Pull(1, 1, NAME)
 
-    assert run(*failing, *later, images=(APP, other), registries=registries) == (1, [2, 1, 1])
+    assert run(*events, registries=registries, can_redirect=can_redirect) == (0, [2])
+
+
+def test_a_failed_download_does_not_delay_the_cover_of_a_later_rate_limit():
+    limits = RegistryFault(0, 429, requests="downloads"), RegistryFault(5, 429, requests="manifests")
+
+    assert run(*limits, Pull(1, 1, NAME), can_redirect=False) == (0, [3])
 
 
 @pytest.mark.parametrize("outage", [RegistryFault(0, "refuses"), DeclareOutage(0, 0, 60)], ids=repr)
 def test_nothing_is_renewed_in_an_outage(outage):
     assert run(outage, Pull(2, 1, NAME)) == (0, [1])
-
-
-def test_nothing_is_renewed_while_the_registry_is_slow_to_respond():
-    assert run(RegistryFault(0, "late", delay=3), Pull(2, 1, NAME)) == (0, [1])
 
 
 def test_a_pull_under_the_policy_cluster_is_not_renewed():

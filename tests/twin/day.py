@@ -3,8 +3,8 @@
 The node `mirrored` has the chart's defaults, and a containerd that discards layers and has its own login. The
 node `peer` has the values for kubeadm, and containerd's defaults apart from a root behind a symbolic link.
 
-What is due hourly or twice a day happens in two ways. Some images predate the install, so the cluster has no
-record of a survey or a renewal, and both are due. And each night moves the mirrors' timers on by 24 hours.
+What is due hourly or daily happens in two ways. Some images predate the install, so the cluster has no
+record of a survey, which is therefore due. And each night moves the mirrors' timers on by 24 hours.
 """
 
 import itertools

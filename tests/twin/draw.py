@@ -29,6 +29,9 @@ from twin.wording import ERROR_BODIES
 STORIES, QUICK_STORIES = 8, 4
 OUTAGE_STORIES, QUICK_OUTAGE_STORIES = 3, 2
 
+BLOCKED_CHANCE = 0.4
+"""The share of the stories that end with a registry that refuses only the download of a manifest."""
+
 PLATFORMS = ("aks", "eks", "k0s", "k3s", "kubeadm", "microk8s", "rke2", "talos", "unit", "unit-k3s")
 _CHANGES = {
     "tag moves": 8,
@@ -85,6 +88,7 @@ def _is_quick(step):
 class _Dice:
     def __init__(self, seed, is_quick):
         self._rng, self._is_quick = random.Random(seed), is_quick
+        self._block_rng = random.Random(f"blocked {seed}")
 
     def _chance(self, probability):
         return self._rng.random() < probability
@@ -183,6 +187,11 @@ class _Dice:
                 is_retried=self._chance(0.1),
                 keeps_image=self._chance(0.1),
             )
+        if self._block_rng.random() < BLOCKED_CHANCE:
+            status = self._block_rng.choice((403, 412))
+            hosts = ["registry"] if story.cache == "none" else ["registry", "cache"]
+            faults = tuple(Fault(status, "platform", host) for host in hosts)
+            yield Pull(faults=faults, is_retried=not self._is_quick)
 
     def _change(self, story):
         if (what := self._pick(_CHANGES)) != "a host moves":

@@ -34,6 +34,17 @@ mistakes = Scenario(
     )
 )
 
+blocked_images = Scenario(
+    tuple(
+        Story(_failing(Fault(status, "platform"), is_retried=True), has_index=True, **more)
+        for status, more in [
+            (412, {"access": "public"}),
+            (403, {"access": "private"}),
+            (412, {"access": "public", "trust": "ca", "hosts_file": "server"}),
+        ]
+    )
+)
+
 _BAD_LAYERS = (
     Story(_failing(Fault("slow", "layers", delay=1.0), Fault(404, "last layer")), layers=10, is_held=False),
     Story(_failing(Fault(404, "layers", delay=2.0)), layers=15, is_held=False),

@@ -6,7 +6,7 @@ Each has a heading in docs/internals/exceptions.md or docs/reference/allowances.
 from twin.attempt import Tally
 from twin.logins import credentials_of
 from twin.oracle import ALLOWANCE, EVIDENCE, RUN_LENGTH
-from twin.scenario import DNS_TIMEOUT, LONG_FAULTS, NETWORK_FAULTS, OUTAGES
+from twin.scenario import DNS_TIMEOUT, LONG_FAULTS, NETWORK_FAULTS, OUTAGES, Pull
 
 TEST_TIMEOUT = 8.0
 """Seconds after which the mirror ends a test pull."""
@@ -101,7 +101,18 @@ def _other_source(attempt, difference):
     is_allowed = attempt.mirrored.is_resolved and attempt.mirrored.image == attempt.situation.current
     has_gone_on = attempt.plain.error and _downloads(attempt.mirrored) > _downloads(attempt.plain)
     is_its_effect = difference.kind == "not refused" or (difference.kind == "late" and has_gone_on)
-    return is_its_effect and has_met_fault and is_allowed
+    return is_its_effect and has_met_fault and is_allowed and not _is_blocked(attempt)
+
+
+def _is_blocked(attempt):
+    """Whether the registry has refused a manifest that the node lacks. Docker Hub's come from peers."""
+    is_refused = any(
+        one.step == "manifest" and one.met_fault and one.status in {403, 404, 412} and one.role != "cache"
+        for one in attempt.plain.requests
+    )
+    is_lasting = any(fault.response in {403, 404, 412} for fault in attempt.lasting_faults)
+    is_on_node = attempt.situation.on_node == attempt.situation.current
+    return is_refused and is_lasting and not is_on_node and attempt.story.name != "Docker Hub"
 
 
 def _downloads(result):
@@ -178,7 +189,14 @@ def _counted_pull(attempt, difference):
     has_more_hosts = story.cache != "none" or story.hosts_file in {"kubespray", "MicroK8s"}
     is_test = "test" in difference.detail
     needs_get = story.quirk in {"no digest", "no HEAD"} or (is_test and has_more_hosts)
-    return difference.kind == "counted pull" and needs_get
+    return difference.kind == "counted pull" and (needs_get or _may_test_download(attempt))
+
+
+def _may_test_download(attempt):
+    """Whether an earlier pull of the story may have failed at the download of a held manifest."""
+    pulls = [step for step in attempt.story.steps if isinstance(step, Pull)]
+    has_fault = any(fault.step in {"manifest", "platform"} for pull in pulls for fault in pull.faults)
+    return has_fault and attempt.situation.at_peer and attempt.mirrored.is_resolved
 
 
 def _cost_of_proof(tally, difference):

@@ -216,6 +216,8 @@ class Registry:
         steps = {"all", request.step, *(step for step in parts if request.reference in parts[step])}
         if request.step == "name" and request.headers.get("authorization") in _BEARERS:
             steps.add("authorized")
+        if self._downloads_platform(request):
+            steps.add("platform")
         trouble = self._troubles.get(request.node, _Trouble())
         for fault in trouble.faults:
             if fault.host != host or fault.response in NETWORK_FAULTS or fault.step not in steps:
@@ -232,6 +234,12 @@ class Registry:
                 continue
             return self._fail(request, fault.response, fault.delay)
         return None
+
+    def _downloads_platform(self, request):
+        """Like Harbor, a registry checks the login before it refuses a platform's manifest."""
+        blob = self._blobs.get(request.reference)
+        is_download = request.method == "GET" and blob is not None and blob.media_type == images.MANIFEST
+        return is_download and not (request.role == "registry" and self._challenge(request))
 
     def _fail(self, request, response, delay=0.0):
         request.met_fault, request.has_failed = True, response not in _PAGES

@@ -33,7 +33,7 @@ class Fault(_Terse):
 
     step: str = "all"
     """"all", "check" (`/v2/`), "token", "name" (its resolution), "authorized" (the same, after the
-    challenge), "manifest", "blobs", or only some blobs:
+    challenge), any "manifest" download, that of the "platform" manifest, "blobs", or only some blobs:
     all "layers", the first "layer" or the "last layer". No layer is requested before the config."""
 
     host: str = "registry"

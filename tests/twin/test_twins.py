@@ -11,6 +11,7 @@ from twin.scenario import Scenario
 from twin.verdict import describe, judge
 
 LONG_EXAMPLES = (
+    "blocked_images",
     "distant_cache_before_a_wrong_default",
     "long_waits",
     "lookup_timeout_on_k3s",

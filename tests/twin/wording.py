@@ -7,6 +7,7 @@ _OWN_PHRASES = {
     401: "UNAUTHORIZED",
     403: "denied",
     404: "not found",
+    412: "Policy Violation",
     429: "Slow Down",
     500: "Domain Not Found",
     502: "Proxy Error",

@@ -50,7 +50,7 @@ from spegel_gossip.interfaces.content import (
     walk_local,
 )
 from spegel_gossip.interfaces.routing import RoutingError
-from spegel_gossip.ledger.attempts import Attempts, AttemptState, Cover, Probed, PullAttempt
+from spegel_gossip.ledger.attempts import RETRY_AFTER, Attempts, AttemptState, Cover, Probed, PullAttempt
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.reference import Reference, pinned
@@ -135,7 +135,7 @@ class Resolver:
         policy = effective_policy(name, self._config)
         began_at = trio.current_time()
         if login:
-            login = await self._effective_login(name, login)
+            login = await self.effective_login(name, login)
         failed = self._attempts.take_failed(name, self._unix_ms(), login.key if login else None)
 
         choice = await self._chooser.choose(name)
@@ -169,18 +169,19 @@ class Resolver:
             raise RegistryDownError(reason, _describe(name.registry, situation, is_held=is_held))
         raise DeferredToRegistryError(reason, decision.detail, known=candidate.digest if candidate else None)
 
-    async def fetch_manifest(
-        self, name: Reference, digest: Digest, manifests: Manifests, *, login: LoginIdentity | None = None
-    ) -> VerifiedManifest:
-        """Return a manifest that the runtime requests by digest after it has resolved an image name.
+    async def record_download(self, name: Reference, digest: Digest, login: LoginIdentity | None) -> None:
+        """Record that the runtime requests a manifest by digest, and so has resolved an image name."""
+        self.blobs.manifest_requested(name, digest)
+        if login is not None and not self.blobs.lacks_registry(digest):
+            self.grants.requested(name, await self.effective_login(name, login))
+
+    async def fetch_manifest(self, name: Reference, digest: Digest, manifests: Manifests) -> VerifiedManifest:
+        """Return the manifest for a download that has been recorded.
 
         Raises:
             ForeignManifestError: no node holds the manifest for this repository.
             RoutingError: no node holds the manifest at all.
         """
-        self.blobs.manifest_requested(name, digest)
-        if login is not None and not self.blobs.lacks_registry(digest):
-            self.grants.requested(name, await self._effective_login(name, login))
         manifest = await manifests.get(digest, may_lease=True)
         for pull in self.blobs.cluster_pulls(digest):
             pull.digests.update(manifest.children)
@@ -247,6 +248,14 @@ class Resolver:
         """Return whether the registry checks credentials for a name, so that manifests must stay in scope."""
         return effective_policy(name, self._config) is not ResolvePolicy.CLUSTER
 
+    def may_cover_download(self, name: Reference) -> bool:
+        """Return False if a manifest's download may belong to a pull with the policy `registry`.
+
+        A rule may match only the pull's tag, which a download does not name.
+        """
+        names = {name, *self._attempts.names_at_registry(name, self._unix_ms())}
+        return all(effective_policy(one, self._config) is not ResolvePolicy.REGISTRY for one in names)
+
     def checks_login(self, name: Reference) -> bool:
         return effective_policy(name, self._config) is ResolvePolicy.LOGIN and self._filters.allows_image(
             name
@@ -284,10 +293,16 @@ class Resolver:
             origin=Origin.ABSENT if candidate is None else candidate.origin,
             failed_ago=(now_ms - failed.decided_at_ms) / 1000 if failed else None,
             failed_beside=failed.probed if failed else Probed.UNKNOWN,
-            is_under_way=any(one.is_resolved for one in self._attempts.unfinished(name, now_ms)),
+            is_under_way=any(self._is_under_way(one) for one in self._attempts.unfinished(name, now_ms)),
             is_suspect=self._attempts.has_latest_failed(name.registry, now_ms),
         )
         return self.upstreams.recall(name, situation) if covers_outages(situation.policy) else situation
+
+    def _is_under_way(self, attempt: PullAttempt) -> bool:
+        """Return whether the registry has resolved an attempt, and has not failed to send its manifest."""
+        is_new = self._unix_ms() - attempt.decided_at_ms < RETRY_AFTER * 1000
+        has_manifest = any(digest in self._store.blobs() for digest in attempt.digests)
+        return attempt.is_resolved and (is_new or has_manifest)
 
     async def _assess(
         self,
@@ -326,7 +341,7 @@ class Resolver:
         )
         return situation, decision, manifest
 
-    async def _effective_login(self, name: Reference, seen: LoginIdentity) -> LoginIdentity:
+    async def effective_login(self, name: Reference, seen: LoginIdentity) -> LoginIdentity:
         own = await self._logins.own_login(name.registry) if self._logins else NO_LOGIN
         return own if seen == NO_LOGIN else replace(seen, host_key=own.host_key)
 
@@ -335,7 +350,7 @@ class Resolver:
     ) -> LoginIdentity:
         """Return the login whose failure would let the cluster serve a pull, or `NO_LOGIN`."""
         if not self.checks_login(name):
-            return await self._effective_login(name, NO_LOGIN)
+            return await self.effective_login(name, NO_LOGIN)
         if not (self._logins and login and candidate):
             return NO_LOGIN
         may_have = self.grants.allows if login.is_own else self.grants.has_grant
@@ -394,7 +409,8 @@ class Resolver:
                 situation.probed,
                 version=self.catalog.next_version(name, known),
                 login=login.key if login else None,
-            )
+            ),
+            expected={candidate.digest for candidate in known},
         )
 
 

@@ -7,7 +7,6 @@ driver     runs the timers and dispatches incoming messages
 transport  sends messages over UDP or HTTP
 facts      a cluster-wide key-value store for image and registry metadata
 fact_sharing  copies facts to the nodes that hold the images
-renewal_schedule  shares when the registry should next see a download of each manifest
 tags       advertises and timestamps tags
 shared_content  applies the filters to the local blobs and tags
 indexer    records which digests each repository references

@@ -33,17 +33,16 @@ def start(lab, name, *flags):
     lab.registry.forget()
 
 
-def test_the_registry_sees_one_download_of_the_manifests_and_none_of_the_layers(lab, held):
-    (name, image), (_, b, c) = held, lab.nodes
+def test_the_registry_sends_each_node_the_manifests_and_none_of_the_layers(lab, held):
+    name, image = held
     start(lab, name)
 
-    assert pull(b, name, LOGIN).image_id == image_id(image)
-    renewed = downloads(lab)
-    assert pull(c, name, LOGIN).image_id == image_id(image)
+    for node in lab.nodes[1:]:
+        lab.registry.forget()
+        assert pull(node, name, LOGIN).image_id == image_id(image)
 
-    assert {image.root.digest, image.manifests[0].digest} <= set(renewed)
-    assert downloads(lab) == renewed
-    assert lab.registry.blob_bytes() == 0
+        assert {image.root.digest, image.manifests[0].digest} <= set(downloads(lab))
+        assert lab.registry.blob_bytes() == 0
 
 
 def test_a_renewal_earns_a_grant_with_which_doctors_remedy_for_a_lost_image_works(lab, held):
@@ -66,7 +65,7 @@ def test_a_renewal_earns_a_grant_with_which_doctors_remedy_for_a_lost_image_work
     ("response", "failures"),
     [
         (429, 0),
-        *(pytest.param(*one, marks=pytest.mark.matrix) for one in [(404, 1), (503, 1), (WEB_PAGE, 1)]),
+        *(pytest.param(*one, marks=pytest.mark.matrix) for one in [(503, 1), (WEB_PAGE, 1)]),
     ],
 )
 def test_peers_send_a_manifest_that_the_registry_fails_to_renew(lab, held, response, failures):
@@ -87,4 +86,4 @@ def test_peers_send_a_manifest_that_the_registry_fails_to_renew(lab, held, respo
             back_off()
         assert pull(b, name, LOGIN).image_id == image_id(image)
 
-    assert {one.path.rpartition("/")[2] for one in refused} == {image.root.digest}
+    assert {one.path.rpartition("/")[2] for one in refused} == {image.root.digest, image.manifests[0].digest}

@@ -1,14 +1,10 @@
 """Which hosts.toml files leave a registry out of renewals. tests/simulation has whole pulls."""
 
-from types import SimpleNamespace
-
 import pytest
 
-from spegel_gossip.interfaces.routing import RoutingError
-from spegel_gossip.node.renewing import make_renewals
-from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.reference import Reference
-from spegel_gossip.probes.results import NO_RESULT
+from spegel_gossip.node.renewing import gets_renewals
+from spegel_gossip.oci.endpoint import RegistryEndpoint
+from spegel_gossip.probes.results import NO_RESULT, ProbeOutcome, ProbeResult
 from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.swim.address import Address
 
@@ -17,7 +13,7 @@ CACHE = '[host."https://cache.test"]\n'
 
 
 @pytest.mark.parametrize(
-    ("folder", "text", "ns", "is_counted"),
+    ("folder", "text", "ns", "is_renewed"),
     [
         ("docker.io", MIRROR, "docker.io", False),
         ("docker.io", f'server = "https://cache.test"\n{MIRROR}', "docker.io", True),
@@ -29,20 +25,21 @@ CACHE = '[host."https://cache.test"]\n'
         ("hub.test", f'{MIRROR}[host."https://registry-1.docker.io"]', "hub.test", False),
     ],
 )
-async def test_the_schedule_counts_a_download_by_its_host(tmp_path, folder, text, ns, is_counted):
+async def test_the_host_decides_and_not_the_name(tmp_path, folder, text, ns, is_renewed):
     (tmp_path / folder).mkdir()
     (tmp_path / folder / "hosts.toml").write_text(text)
     path = PullPath(
         hosts_dirs=[tmp_path], mirror=Address("127.0.0.1", 29500), containerd_address=tmp_path / "none"
     )
-    resolver = SimpleNamespace(upstreams=SimpleNamespace(latest_result=lambda _registry: NO_RESULT))
-    counted, digest = [], Digest.of(b"manifest")
-    renewals = make_renewals(SimpleNamespace(began=counted.append), resolver, path.prober.endpoints_of)
 
-    async def miss():
-        raise RoutingError("no node has it")
+    assert gets_renewals(await path.prober.endpoints_of(ns), NO_RESULT) == is_renewed
 
-    with pytest.raises(RoutingError):
-        await renewals.serve_or_renew(Reference.parse(f"{ns}/team/app@{digest}"), digest, miss, ns=ns)
 
-    assert len(counted) == is_counted
+@pytest.mark.parametrize(
+    ("outcome", "is_renewed"), [(ProbeOutcome.DENIED, False), (ProbeOutcome.FAILED, True)]
+)
+def test_a_cache_is_passed_over_only_if_docker_hub_has_responded(outcome, is_renewed):
+    cache = RegistryEndpoint("https://cache.test/v2", is_cache=True)
+    hub = RegistryEndpoint("https://registry-1.docker.io/v2")
+
+    assert gets_renewals([cache, hub], ProbeResult(outcome, "", endpoint=hub)) == is_renewed

@@ -82,6 +82,7 @@ class LoneResolver:
         return True
 
     async def fetch_manifest(self, name):
+        await self.resolver.record_download(pinned(name, ROOT), ROOT, None)
         await self.resolver.fetch_manifest(pinned(name, ROOT), ROOT, self.manifests)
 
     async def finish_pull(self, name):

@@ -146,7 +146,7 @@ class OutageProver:
         async def lengthen() -> None:
             repeat = partial(self._probes.repeat, name, _kind_of(run), failure)
             spacing = STALL_SPACING if run.failure.is_pending else SPACING
-            await _hedge(repeat, RUN_LENGTH - run.length, spacing)
+            await hedge(repeat, RUN_LENGTH - run.length, spacing)
             if run.length < RUN_LENGTH:  # Some have failed at an earlier step.
                 nursery.cancel_scope.cancel()
             is_long_enough.set()
@@ -187,7 +187,7 @@ class OutageProver:
         if not (due := run.tests_due(name.repository, trio.current_time())):
             return True
         with trio.CancelScope() as scope:
-            await _hedge(test, due, SPACING)
+            await hedge(test, due, SPACING)
             if len(opinions) == 1 and opinions[0] is not run.opinion:
                 await test()
         ranked = (Opinion.GOT_FURTHER, Opinion.UNSURE, Opinion.SERVER_ERROR, Opinion.NO_RESPONSE)
@@ -239,7 +239,7 @@ class OutageProver:
         return Opinion.UNSURE if run.is_broken else Opinion.like(failure)
 
 
-async def _hedge(request: Callable[[], Awaitable[None]], count: int, spacing: float) -> None:
+async def hedge(request: Callable[[], Awaitable[None]], count: int, spacing: float) -> None:
     """Send requests in turn, but wait at most `spacing` seconds before starting the next request."""
 
     async def send(done: trio.Event) -> None:

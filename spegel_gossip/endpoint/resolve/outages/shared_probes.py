@@ -222,9 +222,16 @@ class ProbeRunner:
                 self._advance(run, await self._send_run(run, on_progress))
         self._record(run)
 
-    async def send(self, name: Reference, kind: ProbeKind, *, skips_caches: bool = False) -> ProbeResult:
+    async def send(
+        self,
+        name: Reference,
+        kind: ProbeKind,
+        *,
+        skips_caches: bool = False,
+        repeats: ProbeResult | None = None,
+    ) -> ProbeResult:
         """Send a probe whose result is neither shared with pulls nor recorded as evidence."""
-        result = await self.raw_probe(name, kind, skips_caches=skips_caches)
+        result = await self.raw_probe(name, kind, skips_caches=skips_caches, repeats=repeats)
         return await self.without_cache_miss(name.registry, await self._without_rootless(name, kind, result))
 
     async def _send_run(self, run: ProbeRun, on_progress: OnProgress) -> ProbeResult:

@@ -101,6 +101,7 @@ async def test_another_pods_pull_is_not_a_retry(start):
 
     assert [await mirror.resolve(), await mirror.resolve()] == [DEFERRED, DEFERRED]
     await mirror.request("GET", f"manifests/{NEW.root.digest}")
+    mirror.store.add_blob(NEW.root.head)
     # These pods join a long download, and request no manifest of their own.
     assert [await mirror.retry() for _ in range(5)] == [DEFERRED] * 5
     await mirror.add(NEW, SOURCE)

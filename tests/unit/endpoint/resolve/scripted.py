@@ -80,6 +80,8 @@ class ScriptedNode(LoneResolver):
             filters=filters,
         )
         self.result, self.by_repository, self.endpoints, self.sent = DENIED, {}, [SERVER], []
+        self.downloads = iter(())
+        """The results of the next probes that download a manifest. Later ones get `result`."""
         self.catalog, self.upstreams = self.resolver.catalog, self.resolver.upstreams
         self.probes, self.facts = self.upstreams.probes, self.catalog.facts
         if is_reached:
@@ -92,6 +94,8 @@ class ScriptedNode(LoneResolver):
     async def _probe(self, name, kind, *, on_progress=None, **_):
         self.sent.append(kind)
         result = self.result if kind.is_check else self.by_repository.get(name.repository, self.result)
+        if kind is ProbeKind.MANIFEST:
+            result = next(self.downloads, result)
         if kind.is_check and result.step >= _PASSED_CHECKS[kind].step:
             result = changed(_PASSED_CHECKS[kind], round_trip=result.round_trip)
         if on_progress and result.step_seconds:

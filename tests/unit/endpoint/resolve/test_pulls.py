@@ -108,7 +108,7 @@ async def test_a_pull_that_the_cluster_has_resolved_earns_no_grant(start):
     node.facts.publish(grants.open_key(IMAGE), Fact(1))
     assert await node.attempts(1, login=SECRET) == [True]
 
-    await node.resolver.fetch_manifest(IMAGE, ROOT, node.manifests, login=SECRET)
+    await node.resolver.record_download(IMAGE, ROOT, SECRET)
     await node.resolver.on_content(BlobAdded(ROOT, 1))
 
     assert not await node.resolver.grants.has_grant(IMAGE, SECRET)
