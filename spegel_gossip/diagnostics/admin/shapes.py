@@ -483,6 +483,8 @@ class StatusShape(TypedDict):
     """Address of each endpoint: registry, peers, status."""
 
     resident_bytes: int
+    """The resident memory of the mirror's process."""
+
     zero_copy: bool
     """Whether the kernel copies blobs from disk to socket, without passing them through this process."""
 
@@ -533,7 +535,10 @@ class OutageShape(TypedDict):
     """The node on which the command ran."""
 
     age_s: float
+    """Seconds since the outage was declared."""
+
     remaining_s: float
+    """Seconds until the declaration expires."""
 
 
 class OutagesShape(TypedDict):
@@ -557,7 +562,7 @@ class ExplainedOwnerShape(OwnerShape):
     """A ring owner's state, and its response to the lookup that `explain` made for a digest or tag."""
 
     state: str
-    """`alive`, `suspect`, `dead` or `left`."""
+    """`alive`, `suspect`, `dead`, `left` or `unknown`."""
 
     answered: bool
     agrees: bool
@@ -576,6 +581,8 @@ class ExplainedHolderShape(TypedDict):
     """`complete` or `partial`."""
 
     state: str
+    """`alive`, `suspect`, `dead`, `left` or `unknown`."""
+
     trouble: NotRequired[str]
     """Why the node is unreachable over TCP. Absent if it is reachable."""
 
@@ -588,6 +595,8 @@ class ExplainedArrivalShape(TypedDict):
     name: str
     zone: str
     state: str
+    """`alive`, `suspect`, `dead`, `left` or `unknown`."""
+
     offset: int
     """Bytes of the blob that the node has downloaded so far."""
 

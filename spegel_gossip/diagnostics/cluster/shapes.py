@@ -13,6 +13,8 @@ class ProblemShape(TypedDict):
 
     check: str
     level: str
+    """`warn` or `fail`."""
+
     title: str
     """One line that states the problem and how many nodes report it."""
 
@@ -81,6 +83,8 @@ class HealthShape(TypedDict):
     """How many of the nodes counted in `nodes` fail a check or are not members."""
 
     responded: int
+    """Number of members that sent their results."""
+
     unchecked: int
     """Number of live members that were not checked before the timeout. They do not count as failing."""
 
