@@ -44,6 +44,7 @@ CRAWL = 256 << 10
 
 ARRIVING_AT_ONCE = 4
 SAMPLES = 8
+MAX_PULL_SAMPLES = 120
 CHART_LIMIT = 256
 STREAMS_PER_ROUND = 4
 
@@ -105,7 +106,9 @@ def crowded(bench: Bench, lab: Lab, name: str, digests: Sequence[str], flags: Se
             puller.namespace.run("tc", "qdisc", "add", *loopback, *rate)
             stack.callback(puller.namespace.run, "tc", "qdisc", "del", *loopback)
         herd.begin(node, neighbour)
-        for _ in range(SAMPLES):
+        for _ in range(MAX_PULL_SAMPLES):
+            if not herd.pull_of(node).is_running():
+                break
             herd.let_pass(1.0)
             sample()
     contestants.record_version(bench, name)
