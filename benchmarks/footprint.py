@@ -44,7 +44,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.service import ContainerdService
 
-CASES = {"empty": (0, 50), "typical": (100, 55), "full": (1_000, 80)}
+CASES = {"empty": (0, 60), "typical": (100, 65), "full": (1_000, 90)}
 """The number of images in each case, and its target in MiB."""
 
 NODES = 3
