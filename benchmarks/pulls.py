@@ -32,6 +32,9 @@ NEXT_IMAGE_COPIES = 1.1
 NEXT_IMAGE_RATIO = 1.25
 """The targets for a cluster that knows its slow node: the copies, and the time relative to no mirror."""
 
+LARGE_PAGES_RATIO = 1.3
+"""The target for the CPU time with large pages, relative to that with pages of 4 kB."""
+
 Samples = dict[str, list[float]]
 """One value per round, by the name of the figure."""
 
@@ -62,6 +65,9 @@ class Case:
 
     has_next_image: bool = False
     """Whether our mirrors pull a second image, using the rates that they measured on the first."""
+
+    has_single_packets: bool = False
+    """Whether the nodes receive packets of 1,500 bytes one by one."""
 
     flags: Sequence[str] = ()
     """More flags for our releases."""
@@ -139,6 +145,9 @@ def _pull(
         herds.limit(lab, case.links)
         if case.slow_link:
             first.namespace.limit_bandwidth(case.slow_link[0], upload=case.slow_link[1])
+        if case.has_single_packets:
+            for node in pulling:
+                stack.enter_context(node.namespace.single_packets())
         herd = stack.enter_context(Herd(lab, image, reference))
         _start_pulls(herd, case, number)
         herd.wait_ended(timed)
@@ -184,6 +193,10 @@ def _report(bench: Bench, case: Case, contestant: str, results: Mapping[str, Sam
         return
     if "before" in results:
         bench.relative_figure(CPU, samples[CPU], results["before"][CPU])
+    for name in results:
+        if name.startswith("ours_"):
+            ratio = median(results[name][CPU]) / median(samples[CPU])
+            bench.at_most(f"CPU time of {name}, relative to ours", ratio, LARGE_PAGES_RATIO)
     bench.at_most("registry copies", max(samples["registry copies"]), case.max_copies)
     if case.has_next_image:
         copies = max(samples["next image, registry copies"])

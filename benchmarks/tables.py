@@ -206,6 +206,19 @@ def cost(saved: Results) -> Rows:
 
 
 @table
+def packets(saved: Results) -> Rows:
+    def cell(part: str) -> str:
+        return spread(saved.values("cost", part, "CPU seconds per GB of the median reader"), 1)
+
+    yield "packets", "pages", CONTESTANTS["spegel"], CONTESTANTS["ours"], "release 0.14.0"
+    for case, title in {"relay": "merged", "packets": "single"}.items():
+        yield title, "4 kB", *(cell(f"{case}-{one}") for one in ("spegel", "ours", "before"))
+    for size in (16, 64):
+        cells = (cell(f"packets-{one}_{size}k") for one in ("ours", "before"))
+        yield "single", f"{size} kB", "not measured", *cells
+
+
+@table
 def warm(saved: Results) -> Rows:
     def cells(cases: Iterable[str], name: str) -> Iterator[str]:
         for one in UPDATE_COLUMNS:

@@ -58,6 +58,7 @@ class Node:
         self.log = directory / "node.log"
         self.seeds: list[str] = []
         self.writes_hosts = False
+        self.program: Sequence[str] = (str(PROGRAM),)
         self.wrapper: Sequence[str] = ()
         """A command that `start` puts before the mirror's."""
         self._key = key
@@ -115,7 +116,7 @@ class Node:
         (self.directory / "state").mkdir(mode=0o700, exist_ok=True)
         key = [f"--cluster-key-file={self._key}"] if with_key else []
         flags = [*self.arguments(), *key, *arguments]
-        argv = self.namespace.argv(*self.wrapper, *_AS_IN_A_CONTAINER, str(PROGRAM), "run", *flags)
+        argv = self.namespace.argv(*self.wrapper, *_AS_IN_A_CONTAINER, *self.program, "run", *flags)
         self._process = Process(argv, log=self.log, environment={**_ENVIRONMENT, **(environment or {})})
 
     def stop(self) -> int:
