@@ -31,6 +31,10 @@ A pipe has one slot for each page of its capacity, and even a small packet takes
 """
 
 
+def holds_enough_packets(capacity: int) -> bool:
+    return capacity >= MIN_PACKET_SLOTS * resource.getpagesize()
+
+
 class Pipe:
     """A pipe for splice(2), with an enlarged buffer if possible. `pending` counts the unread bytes."""
 
@@ -56,7 +60,7 @@ class Pipe:
 
     @property
     def is_fit_for_packets(self) -> bool:
-        return self.capacity >= MIN_PACKET_SLOTS * resource.getpagesize()
+        return holds_enough_packets(self.capacity)
 
     def close(self) -> None:
         """Close both ends, discarding pending bytes."""

@@ -15,7 +15,7 @@ import trio
 from spegel_gossip.interfaces.transfer import Segment
 from spegel_gossip.net.splice.delivery import BodyWriter, ClientGoneError
 from spegel_gossip.net.splice.kernel import SPLICE_FLAGS, UNSUPPORTED_ERRNOS, splice, unread_bytes
-from spegel_gossip.net.splice.pipes import Pipe
+from spegel_gossip.net.splice.pipes import PIPE_SIZES, Pipe, holds_enough_packets
 
 BATCH_SECONDS = 0.1
 """Seconds of incoming data to let accumulate in a peer's socket before reading it.
@@ -192,7 +192,7 @@ class SocketCopier:
         self._turns = trio.Semaphore(RELAYS_PER_ITERATION)
         self._active = 0
         self._splice_call = splice
-        self.can_splice = True
+        self.can_splice = holds_enough_packets(max(PIPE_SIZES))
         """Whether to use splice. This becomes False once the kernel reports that splice is unsupported."""
 
     async def move(self, segment: Segment, writer: BodyWriter, count: int) -> None:

@@ -120,3 +120,4 @@ async def test_a_relay_copies_if_large_pages_leave_a_pipe_few_slots(page_kib, is
     await peer.relay()
 
     assert bool(calls) is is_spliced
+    assert Pump().is_zero_copy is is_spliced
