@@ -500,7 +500,8 @@ def overhead(saved: Results) -> str:
         f"For a new image, a mirror uses {new_image('ours')} CPU seconds per GB: least with the fast "
         f"registry, and most with the slow registry. Spegel uses only {new_image('spegel')} seconds per GB, "
         "because a new image goes straight from the registry to containerd. In a roll-out, a mirror's "
-        f"resident memory peaks at {ours:.0f} MiB, and Spegel's at {spegel:.0f} MiB."
+        f"resident memory peaks at {ours:.0f} MiB, and Spegel's at {spegel:.0f} MiB. Those runs did not load "
+        "Quart, which adds 10 MiB to the mirror."
     )
 
 
