@@ -3,7 +3,7 @@
 The kubelet starts any pod from an image that it finds on its node, and checks no pull secret for an image
 that it did not pull itself. That is the default even in Kubernetes 1.35. So a prefetched image is stored like
 a warm image: unpacked, behind a `placeholder`, without its name or its ID. A pod must still pull the image.
-That pull checks the pod's secret and downloads nothing.
+That pull checks the pod's secret and downloads only the manifests.
 
 Unlike a warm image, a prefetched image has no budget and needs no setting. It stays until the node pulls the
 image, or the kubelet removes the placeholder.
