@@ -87,11 +87,11 @@ class Renewals:
         self,
         resolver: Resolver,
         is_left_out: Callable[[str], Awaitable[bool]],
-        on_renewal: Callable[[Reference], None],
+        on_renewal: Callable[[Digest], None],
     ) -> None:
         """`is_left_out` says whether Docker Hub, or no host at all, would get a registry's downloads."""
         self._resolver = resolver
-        self._is_left_out = is_left_out
+        self.is_left_out = is_left_out
         self._on_renewal = on_renewal
         self._renewals: BoundedTable[Digest, _Renewal] = BoundedTable(MAX_RENEWALS)
         """By digest alone, because containerd never downloads one digest twice in parallel."""
@@ -113,7 +113,7 @@ class Renewals:
         resolver = self._resolver
         may_cover = resolver.may_cover_download(name)
         is_declared_down = may_cover and resolver.upstreams.is_declared_down(name)
-        if resolver.blobs.lacks_registry(digest) or is_declared_down or await self._is_left_out(ns):
+        if resolver.blobs.lacks_registry(digest) or is_declared_down or await self.is_left_out(ns):
             self._renewals.pop(digest, None)
             return False
         renewal, failed = self._join(name, digest, connection)
@@ -128,7 +128,7 @@ class Renewals:
         if renewal.is_covered:
             log.warning("the registry fails to send a manifest, so it comes from peers", image=str(name))
             return False
-        self._on_renewal(name)
+        self._on_renewal(digest)
         return True
 
     def name_requested(self, name: Reference) -> None:

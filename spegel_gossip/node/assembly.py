@@ -13,7 +13,6 @@ from spegel_gossip.diagnostics.inspected import InspectedParts
 from spegel_gossip.diagnostics.pull_errors import DiagnosingPuller
 from spegel_gossip.diagnostics.pull_proof import PullProof
 from spegel_gossip.endpoint.host_port import HostPortGuard
-from spegel_gossip.endpoint.renewals import Renewals
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.endpoint.server import RegistryServer
 from spegel_gossip.interfaces.pulling import ImagePuller
@@ -73,7 +72,6 @@ class Parts(InspectedParts):
     pull_proof: PullProof | None
     host_port_guard: HostPortGuard | None
     pull_path: PullPath
-    renewals: Renewals
     status_listeners: tuple[socket.socket, ...]
     credentials: Credentials
     datagrams: Datagrams
@@ -124,7 +122,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
     copier = _make_copier(config, machine, routing, resolver, swarm, pull_space)
 
     proof = make_pull_proof(config, storage.containerd, resolution, routing.declarations.is_paused)
-    renewals = make_renewals(resolver, resolution.path.prober.endpoints_of, swarm.engine.pulls)
+    renewals = make_renewals(resolver, resolution.path.prober.endpoints_of, swarm)
     mirror = make_mirror(
         config,
         storage,

@@ -8,16 +8,16 @@ from spegel_gossip.endpoint.renewals import Renewals
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import normalize_registry
-from spegel_gossip.probes.results import EndpointsOf, ProbeResult, is_docker_hub
-from spegel_gossip.swarm.pulls import Pulls
+from spegel_gossip.probes.results import Contact, EndpointsOf, ProbeOutcome, ProbeResult, is_docker_hub
+from spegel_gossip.transfer.swarm import Swarm
 
 
-def make_renewals(resolver: Resolver, endpoints_of: EndpointsOf, pulls: Pulls) -> Renewals:
+def make_renewals(resolver: Resolver, endpoints_of: EndpointsOf, swarm: Swarm) -> Renewals:
     async def is_left_out(registry: str) -> bool:
         latest = resolver.upstreams.latest_result(normalize_registry(registry))
         return not gets_renewals(await endpoints_of(registry), latest)
 
-    return Renewals(resolver, is_left_out, lambda name: pulls.close_latest(name.registry, name.repository))
+    return Renewals(resolver, is_left_out, swarm.renewed)
 
 
 def gets_renewals(hosts: Sequence[RegistryEndpoint], latest: ProbeResult) -> bool:
@@ -29,10 +29,13 @@ def gets_renewals(hosts: Sequence[RegistryEndpoint], latest: ProbeResult) -> boo
 def _responding_host(hosts: Sequence[RegistryEndpoint], latest: ProbeResult) -> RegistryEndpoint | None:
     """Return the first host that the latest probe has not passed over for a later one.
 
-    Probes of tags skip a host that only serves downloads, so they say nothing about it.
+    A firewall's response does not count as the later host's. A host that demands a login may still serve
+    containerd. Probes of tags skip a host that only serves downloads, so they say nothing about it.
     """
-    responder = None if latest.outcome.is_failure else latest.endpoint
+    has_answer = latest.outcome.is_answer or latest.outcome is ProbeOutcome.THROTTLED
+    responder = latest.endpoint if has_answer and latest.contact >= Contact.RESPONDED else None
+    may_serve = {one.endpoint for one in latest.hosts if one.outcome <= ProbeOutcome.INCONCLUSIVE}
     for position, host in enumerate(hosts, 1):
-        if not (host.can_resolve_tags and responder in hosts[position:]):
+        if host in may_serve or not (host.can_resolve_tags and responder in hosts[position:]):
             return host
     return None

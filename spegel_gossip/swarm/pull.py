@@ -129,6 +129,11 @@ class Pull:
         if has_grown and self.state is State.LEFT and self._can_wait(now):
             self._move(Reason.MEASURED, now)
 
+    def renewed(self, manifest: Digest) -> None:
+        """Record a manifest that is left to the registry. Its round trip counts as with no mirror."""
+        self.schedule.record(is_completed=manifest not in self.workload.renewed)
+        self.workload.renewed[manifest] = None
+
     def closed(self, fetch: Fetch) -> None:
         self.workload.closed(fetch)
         self.schedule.record(is_completed=not fetch.remaining)

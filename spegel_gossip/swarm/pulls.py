@@ -148,11 +148,6 @@ class Pulls:
         self.active[pull.id].active_at = now
         return pull
 
-    def close_latest(self, registry: str, repository: str) -> None:
-        """Let a repository's next request start a new pull, whose manifest does not pass the swarm."""
-        for upstream in [one for one in self._latest if one[:2] == (registry, repository)]:
-            del self._latest[upstream]
-
     def _close(self, pull: Pull) -> None:
         if self._latest.get(pull.upstream) is pull:
             del self._latest[pull.upstream]

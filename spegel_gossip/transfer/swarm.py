@@ -154,6 +154,12 @@ class Swarm:
         )
         return self.read(fetch, self.engine, self.peers)
 
+    def renewed(self, manifest: Digest) -> None:
+        """Record that a pull begins with a manifest that the mirror leaves to the registry."""
+        pull = self.engine.pulls.join(self._upstream_of(manifest), trio.current_time(), is_manifest=True)
+        pull.renewed(manifest)
+        self.flush()
+
     def read(self, fetch: Fetch, engine: Reading, peers: Peers) -> Reader:
         reader = self._readers[fetch] = Reader(fetch, self, engine, peers)
         self.flush()

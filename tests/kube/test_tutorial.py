@@ -74,7 +74,7 @@ def test_the_tutorial_works_as_written(cluster, request):
     cluster.shell(code_block(PAGE, "kubectl apply"))
     assert re.search(r"shop/web:v1 .* linux/amd64 +2\b", reader.run("images"))
     sources = reader.run("why web-0")
-    assert "from the registry" in sources
+    assert "MB from the registry" in sources
     assert re.search(r"from n\d", sources)
     release.assert_sent_once(image)
     cluster.registry.namespace.lift_bandwidth_limit()

@@ -11,12 +11,11 @@ HELD = Image("registry.test/held:v1", layers("held", MB), held_by=(0,))
 NEW = Image("registry.test/new:v1", layers("new", MB))
 FAILS_AT = 0.3
 
-SIMULATED = [
-    name
-    for name in TASKS
-    if name not in {"peer-tls", "watchdog", "heap", "mounts", "startup-taint", "node-labels", "ledger"}
-]
-"""The simulation has no TLS, processes, mounts or API server. The ledger only has a listener."""
+UNAVAILABLE = {"peer-tls", "watchdog", "heap", "mounts", "startup-taint", "node-labels"}
+"""The simulation has no TLS, processes, mounts or API server."""
+
+ONLY_LISTENERS = {"ledger", "renewals"}
+SIMULATED = [name for name in TASKS if name not in UNAVAILABLE | ONLY_LISTENERS]
 
 
 def roll_out(failing, monkeypatch):

@@ -89,7 +89,7 @@ def missing_bytes(explained: ExplainShape) -> int:
 
 def summarize(explained: ExplainShape) -> str:
     """Return one sentence on where a pull would get the image."""
-    parts, name = explained["parts"], _resolution(explained)
+    parts, name = explained["parts"], resolution_of(explained)
     if not parts:
         return "a pull goes to the registry" + (f": {name['why']}" if name else "")
     if parts[0]["role"] == "blob" and parts[0]["decision"]["source"] == "upstream":
@@ -152,7 +152,7 @@ def image_findings(
         return
     is_downloading = "pull" in explained and explained["pull"]["state"] != "whole"
     if "unfinished" in explained and not is_downloading:
-        report, name = check_registry("GET"), _resolution(explained)
+        report, name = check_registry("GET"), resolution_of(explained)
         if name and name.get("unknown_login") and "remedy" in name:
             yield Check.IMAGE.warn(
                 f"{image} has no outage cover for this pull: {name['why']}", name["remedy"]
@@ -163,7 +163,7 @@ def image_findings(
         )
         return
     causes: dict[str, str] = {}
-    for decision in [_resolution(explained), *(part["decision"] for part in explained["parts"])]:
+    for decision in [resolution_of(explained), *(part["decision"] for part in explained["parts"])]:
         if decision and decision.get("remedy"):
             causes.setdefault(decision["remedy"], decision["why"])
     for remedy, why in causes.items():
@@ -174,7 +174,7 @@ def image_findings(
             f"{image} is here; its pull was fast because this node had unpacked it in advance"
         )
     elif explained.get("warm") == "ready":
-        yield Check.IMAGE.ok(f"{image} is warm: it is unpacked, so a pull only has to resolve the name")
+        yield _warm_pull(explained, check_registry)
     elif "pull" in explained:
         yield _last_pull(explained, explained["pull"], check_registry)
     elif not causes:
@@ -187,13 +187,13 @@ def image_findings(
             yield Check.IMAGE.warn(summary, holder["remedy"])
 
 
-def _resolution(explained: ExplainShape) -> DecisionShape | None:
+def resolution_of(explained: ExplainShape) -> DecisionShape | None:
     return explained["tag"]["decision"] if "tag" in explained else explained.get("resolution")
 
 
 def _remedy(explained: ExplainShape, report: RegistryReport) -> str:
     """Return the report's remedy. If the cluster holds what the registry refuses, add how to use that."""
-    name = _resolution(explained)
+    name = resolution_of(explained)
     holders = [holder["name"] for holder in _complete_holders(explained)]
     remedies = [report.remedy]
     if report.status is RegistryStatus.DENIED:
@@ -312,8 +312,17 @@ def _format_size(size: int) -> str:
     return f"{size / MB:.1f} MB" if size >= MB else f"{size / 1000:.1f} kB"
 
 
+def _warm_pull(explained: ExplainShape, check_registry: CheckRegistry) -> Finding:
+    summary = f"{explained['image']} is warm: it is unpacked, so a pull downloads no layers"
+    name = resolution_of(explained)
+    report = check_registry("HEAD") if name and name["source"] == "upstream" else RegistryReport()
+    if report.status is RegistryStatus.PROHIBITED:
+        return Check.IMAGE.warn(f"{report.summary}; {summary}", report.remedy)
+    return Check.IMAGE.ok(summary)
+
+
 def _next_pull(explained: ExplainShape, check_registry: CheckRegistry) -> Finding:
-    image, name = explained["image"], _resolution(explained)
+    image, name = explained["image"], resolution_of(explained)
     summary, needs_registry = f"{image}: {summarize(explained)}", _needs_registry(explained)
     report = RegistryReport()
     if name and not explained.get("stored") and (needs_registry or name["source"] == "upstream"):
@@ -329,10 +338,9 @@ def _next_pull(explained: ExplainShape, check_registry: CheckRegistry) -> Findin
 
 
 def _needs_registry(explained: ExplainShape) -> bool:
-    """Return whether a pull depends on the registry for any blob, directly or through a peer."""
-    parts = explained["parts"]
-    has_manifest = any(part["role"] in {"config", "layer"} for part in parts)
-    return not has_manifest or any(_source(part) in {"upstream", "relayed"} for part in parts)
+    """Return whether a pull depends on the registry for a config or a layer, directly or through a peer."""
+    blobs = [part for part in explained["parts"] if part["role"] in {"config", "layer"}]
+    return not blobs or any(_source(part) in {"upstream", "relayed"} for part in blobs)
 
 
 def _complete_holders(explained: ExplainShape) -> list[ExplainedHolderShape]:

@@ -146,7 +146,7 @@ def test_the_summary_names_who_resolves_and_who_sends(cluster):
     a, b, _ = cluster.nodes
     name = push(cluster, images.image(next(SEEDS), [0]))
     assert pull(a, name).image_id
-    summary = "a pull gets 3 blobs from a; the registry resolves the image name"
+    summary = "a pull gets 2 blobs from a, 1 blob from the registry; the registry resolves the image name"
 
     wait_until(lambda: b.admin("/explain", image=name)["summary"] == summary, what=summary)
 

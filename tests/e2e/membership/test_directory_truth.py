@@ -143,8 +143,8 @@ def test_explain_predicts_what_a_pull_does(running_lab: Lab) -> None:
     assert explained["tag"]["digest"] == image.root.digest
     assert {part["digest"] for part in explained["parts"]} == image.digests
     assert [part["role"] for part in explained["parts"]] == ["manifest", "config", "layer", "layer"]
+    assert [part["decision"]["members"] for part in explained["parts"]] == [[], ["a"], ["a"], ["a"]]
     for part in explained["parts"]:
-        assert part["decision"]["members"] == ["a"], part
         assert [holder["name"] for holder in part["holders"]] == ["a"]
         assert sorted(owner["name"] for owner in part["owners"]) == ["a", "b", "c"]
     at_a = a.cli_json("explain", reference)

@@ -1,4 +1,4 @@
-"""Only the first pull of an image downloads from the registry, using containerd's own credentials."""
+"""Only the first pull of an image downloads blobs from the registry, with containerd's own credentials."""
 
 import pytest
 
@@ -19,7 +19,7 @@ def test_the_registry_sends_content_for_the_first_pull_only(running_lab: Lab) ->
         node.wait_holders(reference, "a")
         node.containerd.pull(reference)
 
-    content = [one for one in running_lab.registry.requests() if one.is_blob or one.is_manifest]
+    content = [one for one in running_lab.registry.requests() if one.is_blob]
     assert {one.client for one in content if one.method != "HEAD"} == {a.address}
     for node in (a, b, c):
         assert node.containerd.wrong_digests(image.digests) == []

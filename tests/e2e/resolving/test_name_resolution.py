@@ -78,7 +78,10 @@ def test_a_private_image_needs_credentials_and_its_bytes_come_from_the_peer(scen
     assert scene.compare("v1") == result(image)
 
     requests = scene.registry.requests(client=scene.puller.address)
-    assert {one.method for one in requests if one.path != "/v2/"} == {"HEAD"}
+    downloads = {
+        one.path.rpartition("/")[2] for one in requests if one.method == "GET" and one.path != "/v2/"
+    }
+    assert downloads == {image.root.digest, image.manifests[0].digest}
 
 
 @any_auth

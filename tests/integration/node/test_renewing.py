@@ -4,7 +4,8 @@ import pytest
 
 from spegel_gossip.node.renewing import gets_renewals
 from spegel_gossip.oci.endpoint import RegistryEndpoint
-from spegel_gossip.probes.results import NO_RESULT, ProbeOutcome, ProbeResult
+from spegel_gossip.probes.all_hosts import combine_hosts
+from spegel_gossip.probes.results import NO_RESULT, Contact, ProbeOutcome, ProbeResult
 from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.swim.address import Address
 
@@ -36,10 +37,19 @@ async def test_the_host_decides_and_not_the_name(tmp_path, folder, text, ns, is_
 
 
 @pytest.mark.parametrize(
-    ("outcome", "is_renewed"), [(ProbeOutcome.DENIED, False), (ProbeOutcome.FAILED, True)]
+    ("at_cache", "at_hub", "contact", "is_renewed"),
+    [
+        (ProbeOutcome.FAILED, ProbeOutcome.DENIED, Contact.RESPONDED, False),
+        (ProbeOutcome.NOT_FOUND, ProbeOutcome.THROTTLED, Contact.RESPONDED, False),
+        (ProbeOutcome.DENIED, ProbeOutcome.FOUND, Contact.COMPLETED, True),
+        (ProbeOutcome.UNREACHABLE, ProbeOutcome.FAILED, Contact.NONE, True),
+        (ProbeOutcome.NOT_FOUND, ProbeOutcome.DENIED, Contact.CONNECTED, True),
+    ],
+    ids=["dead cache", "empty cache", "private cache", "both fail", "a firewall's 403"],
 )
-def test_a_cache_is_passed_over_only_if_docker_hub_has_responded(outcome, is_renewed):
+def test_a_cache_is_passed_over_only_if_docker_hub_responds_instead(at_cache, at_hub, contact, is_renewed):
     cache = RegistryEndpoint("https://cache.test/v2", is_cache=True)
     hub = RegistryEndpoint("https://registry-1.docker.io/v2")
+    results = [ProbeResult(at_cache, "", endpoint=cache), ProbeResult(at_hub, "", contact, hub)]
 
-    assert gets_renewals([cache, hub], ProbeResult(outcome, "", endpoint=hub)) == is_renewed
+    assert gets_renewals([cache, hub], combine_hosts(results, has_cache=True)) == is_renewed

@@ -296,3 +296,14 @@ def test_a_refused_image_that_the_cluster_holds_gets_a_declaration_for_its_repos
     (finding,) = image_findings(shape, check_registry=lambda _: RegistryReport(status, "refused", "check"))
 
     assert ("`spegel-gossip outage start docker.io/library/nginx --for 1h`" in finding.remedy) == is_offered
+
+
+@pytest.mark.parametrize(
+    ("status", "level"), [(RegistryStatus.PROHIBITED, Level.WARN), (RegistryStatus.DENIED, Level.OK)]
+)
+def test_a_warm_image_that_the_registry_blocks_is_reported(status, level):
+    shape = explained() | {"warm": "ready", "resolution": from_registry("it is up")}
+
+    (finding,) = image_findings(shape, check_registry=lambda _method: RegistryReport(status, "412", "fix it"))
+
+    assert (finding.level, "is warm" in finding.summary) == (level, True)

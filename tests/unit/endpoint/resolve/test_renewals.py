@@ -50,7 +50,7 @@ class RenewingNode(ScriptedNode):
         self.result = head
         self.downloads = repeat(download)
         self.can_redirect = can_redirect
-        self.renewals = Renewals(self.resolver, _is_left_out, lambda _name: None)
+        self.renewals = Renewals(self.resolver, _is_left_out, lambda _digest: None)
         self.hold(APP)
 
     async def download(self, connection, requests=1):
