@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import errno
+import math
+import os
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -11,6 +14,7 @@ import trio
 
 from spegel_gossip.util.inotify import Inotify, Mask
 from spegel_gossip.util.paths import exists, is_dir, is_symlink
+from spegel_gossip.util.wakeups import next_beat
 
 _FOLDER_EVENTS: Final = Mask.CREATE | Mask.MOVED_TO | Mask.DELETE | Mask.MOVED_FROM
 _FILE_EVENTS: Final = _FOLDER_EVENTS | Mask.CLOSE_WRITE
@@ -24,6 +28,8 @@ class Watch:
 
     def __init__(self) -> None:
         self._inotify: Inotify | None = None
+        self._polled: Sequence[Path] = ()
+        self._signature: object = None
         self.error = ""
         """The error that prevents the use of inotify, or an empty string while inotify works."""
 
@@ -38,6 +44,8 @@ class Watch:
                 # A missing or unreadable directory is reported when the files are written.
                 if self._inotify is None or exc.errno in {errno.ENOSPC, errno.ENOMEM}:
                     self.error = exc.strerror or str(exc)
+        self._polled = directories if self.error else ()
+        self._signature = _signature(self._polled)
 
     def _watch(self, inotify: Inotify, directory: Path) -> None:
         if not exists(directory):
@@ -49,11 +57,15 @@ class Watch:
 
     async def wait(self, seconds: float) -> None:
         """Wait for a file change, for at most `seconds`."""
-        with trio.move_on_after(min(seconds, POLL_INTERVAL) if self.error else seconds):
-            if self._inotify is None:
-                await trio.sleep_forever()
-            else:
-                await self._inotify.wait()
+        with trio.move_on_after(seconds):
+            while True:
+                with trio.move_on_at(next_beat(POLL_INTERVAL) if self.error else math.inf):
+                    if self._inotify is None:
+                        await trio.sleep_forever()
+                    await self._inotify.wait()
+                    return
+                if _signature(self._polled) != self._signature:
+                    return
 
     def drain(self) -> None:
         while self._inotify is not None and any(True for _ in self._inotify.read()):
@@ -62,3 +74,24 @@ class Watch:
     def close(self) -> None:
         if self._inotify is not None:
             self._inotify.close()
+
+
+def _signature(directories: Sequence[Path]) -> dict[str, object]:
+    """Return a value that changes with the directories, their registry folders, and the files in those.
+
+    It misses a rewrite that keeps a file's size and timestamp, which the keeper's periodic check then finds.
+    """
+    signature: dict[str, object] = {}
+    for directory in directories:
+        with suppress(OSError), os.scandir(directory) as folders:
+            signature[str(directory)] = {folder.name: _file_signatures(folder.path) for folder in folders}
+    return signature
+
+
+def _file_signatures(folder: str) -> dict[str, object]:
+    signatures: dict[str, object] = {}
+    with suppress(OSError), os.scandir(folder) as files:
+        for file in files:
+            status = file.stat(follow_symlinks=False)
+            signatures[file.name] = status.st_ino, status.st_size, status.st_ctime_ns
+    return signatures

@@ -1,5 +1,7 @@
 import errno
+import math
 
+import pytest
 import trio
 
 from spegel_gossip.pullpath.hosts import keeper, watch
@@ -36,11 +38,42 @@ def test_a_file_too_large_to_read_is_reported_on_removal(tmp_path):
     assert list(remove_hosts(config, marked_only=True)[1]) == [file]
 
 
-async def test_without_inotify_the_files_are_polled_and_doctor_warns(tmp_path, nursery, monkeypatch):
+@pytest.fixture
+def _no_inotify(monkeypatch):
     def exhausted():
         raise OSError(errno.EMFILE, "Too many open files")
 
     monkeypatch.setattr(watch, "Inotify", exhausted)
+
+
+CHANGES = {
+    "nothing": lambda _file: None,
+    "rewritten": lambda file: file.write_text("# rewritten\n"),
+    "deleted": lambda file: file.unlink(),
+    "new certificate": lambda file: file.with_name("ca.crt").touch(),
+    "new registry": lambda file: file.parent.with_name("other.test").mkdir(),
+    "new directory": lambda file: file.parent.parent.with_name("missing").mkdir(),
+}
+
+
+@pytest.mark.usefixtures("_no_inotify")
+@pytest.mark.parametrize("change", CHANGES)
+async def test_without_inotify_only_a_change_ends_the_wait(tmp_path, change, autojump_clock):
+    file = tmp_path / "certs.d/registry.test/hosts.toml"
+    file.parent.mkdir(parents=True)
+    file.touch()
+    polling = watch.Watch()
+    polling.renew([tmp_path / "certs.d", tmp_path / "missing"])
+
+    CHANGES[change](file)
+    with trio.move_on_after(2 * watch.POLL_INTERVAL) as waiting:
+        await polling.wait(math.inf)
+
+    assert waiting.cancelled_caught == (change == "nothing")
+
+
+@pytest.mark.usefixtures("_no_inotify")
+async def test_without_inotify_the_files_are_polled_and_doctor_warns(tmp_path, nursery):
     file, config = configure(tmp_path, 10)
     running = keeper.HostsKeeper(config)
     await nursery.start(running.run)
