@@ -135,34 +135,35 @@ def cleanup_node(
     if remove_hosts:
         steps.append(partial(_restore_hosts, values))
     steps.append(partial(_remove_data, values, admin_socket, content=remove_content, state=remove_state))
-    is_clean = _run_steps(steps, admin_socket)
+    errors = _run_steps(steps, admin_socket)
     if address is None:
-        if not is_clean:
-            raise SpegelGossipError("cleanup is incomplete: fix the errors above, and run it again")
+        if errors:
+            failure = ConfigError if isinstance(errors[0], ConfigError) else SpegelGossipError
+            raise failure("cleanup is incomplete: fix the errors above, and run it again")
         print_line("cleanup is done")
         return
     if stand_in:
         begin_stand_in(stand_in, address.host)
-    while not is_clean:
+    while errors:
         print_line(f"cleanup is incomplete; trying again in {RETRY_INTERVAL:g} s")
         time.sleep(RETRY_INTERVAL)  # noqa: TID251 - no event loop here
-        is_clean = _run_steps(steps, admin_socket)
+        errors = _run_steps(steps, admin_socket)
     _answer(address)
 
 
-def _run_steps(steps: Sequence[Callable[[], None]], admin_socket: Path) -> bool:
-    """Run every step, even after a failure. Return whether all of them succeeded."""
+def _run_steps(steps: Sequence[Callable[[], None]], admin_socket: Path) -> list[Exception]:
+    """Run every step, even after a failure. Print the errors, and return them."""
     # A mirror that is still running would write its entries, labels and state again.
     while has_listener(admin_socket):
         time.sleep(ROUND_INTERVAL)  # noqa: TID251 - no event loop here
-    is_clean = True
+    errors: list[Exception] = []
     for step in steps:
         try:
             step()
         except (SpegelGossipError, OSError) as exc:
             print_line(exc, err=True)
-            is_clean = False
-    return is_clean
+            errors.append(exc)
+    return errors
 
 
 def _end_declarations(state_dir: Path) -> None:

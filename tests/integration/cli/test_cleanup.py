@@ -87,12 +87,12 @@ def damaged_hosts(tmp_path):
     signal.signal(signal.SIGTERM, handler)
 
 
-@pytest.mark.parametrize("directory", ["certs.d", "missing"])
-def test_a_failed_step_fails_the_cleanup_after_the_other_steps(tmp_path, damaged_hosts, directory):
+@pytest.mark.parametrize(("directory", "exit_code"), [("certs.d", 1), ("missing", 2)])
+def test_a_failed_step_fails_the_cleanup_after_the_other_steps(tmp_path, damaged_hosts, directory, exit_code):
     (tmp_path / "members.json").write_text("1")
     where = [f"--hosts-dir={tmp_path / directory}", f"--state-dir={tmp_path}"]
 
-    assert run_cli(["cleanup", "node", *where, "--remove-state"]) == 1
+    assert run_cli(["cleanup", "node", *where, "--remove-state"]) == exit_code
     assert not (tmp_path / "members.json").exists()
 
 
