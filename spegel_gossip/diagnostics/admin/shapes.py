@@ -486,7 +486,7 @@ class StatusShape(TypedDict):
     """The resident memory of the mirror's process."""
 
     zero_copy: bool
-    """Whether the kernel copies blobs from disk to socket, without passing them through this process."""
+    """Whether the kernel relays blobs from peers, without passing them through this process."""
 
     findings: list[FindingShape]
     """The results of the health checks, most severe first."""
