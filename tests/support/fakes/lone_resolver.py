@@ -21,10 +21,12 @@ from spegel_gossip.oci.reference import pinned, repository_of
 _IMAGE = images.image(1, [0])
 ROOT = Digest.parse(_IMAGE.root.digest)
 LAYER = Digest.parse(_IMAGE.blobs[1].digest)
+STARTED_AT = 10**9
+"""The Unix time at which trio's virtual clock starts."""
 
 
 def _wall_clock():
-    return 1e9 + trio.current_time()
+    return STARTED_AT + trio.current_time()
 
 
 class LoneResolver:

@@ -8,7 +8,10 @@ from engines.outages.registry import HOST, Fault, Registry
 from spegel_gossip.endpoint.resolve.upstreams import CHECK_INTERVAL
 from spegel_gossip.oci.reference import Reference
 
-FAR = 0.08
+NEAR, FAR = 0.002, 0.08
+"""Round trips to the registry, in seconds."""
+
+LONGEST_BACK_OFF = 300
 DROPS_PACKETS = Fault("connect", "dropped")
 OUTAGES = [DROPS_PACKETS, Fault("connect", "refused"), Fault("HTTP", "5xx"), Fault("DNS", "refused")]
 
@@ -30,7 +33,7 @@ async def node(round_trip, nursery):
         yield node
 
 
-@pytest.mark.parametrize(("round_trip", "waits"), [(0.002, True), (FAR, False)])
+@pytest.mark.parametrize(("round_trip", "waits"), [(NEAR, True), (FAR, False)])
 async def test_a_new_image_starts_a_check_and_waits_for_it_only_if_the_registry_is_near(
     node, waits, autojump_clock
 ):
@@ -42,9 +45,9 @@ async def test_a_new_image_starts_a_check_and_waits_for_it_only_if_the_registry_
 
 
 @pytest.mark.parametrize("has_recent_check", [False, True])
-@pytest.mark.parametrize("pause", [2, 70, 360])
+@pytest.mark.parametrize("seconds_between", [2, 70, 360])
 async def test_only_the_first_attempt_is_redirected_to_a_registry_that_drops_packets(
-    node, has_recent_check, pause, autojump_clock
+    node, has_recent_check, seconds_between, autojump_clock
 ):
     if has_recent_check:
         await node.ask_for_new_image("team/earlier")
@@ -55,7 +58,7 @@ async def test_only_the_first_attempt_is_redirected_to_a_registry_that_drops_pac
         await node.ask_for_new_image(repository)
         name = Reference(HOST, repository, "new", None)
         are_redirected.append(not node.resolver.upstreams.is_slow_to_fail(name))
-        await trio.sleep(pause)
+        await trio.sleep(seconds_between)
 
     assert are_redirected == [True, False, False]
 
@@ -68,7 +71,7 @@ async def test_new_images_wait_for_checks_from_a_failed_check_until_a_successful
     for number, state in enumerate((fault, fault, None, None)):
         node.registry.fault = state
         waits.append(await node.ask_for_new_image(f"team/app{number}"))
-        await trio.sleep(300)
+        await trio.sleep(LONGEST_BACK_OFF)
 
     assert waits == [False, True, True, False]
 
@@ -81,12 +84,12 @@ async def test_the_retry_of_a_new_image_waits_for_its_check(node, autojump_clock
 
 
 @pytest.mark.parametrize("fault", OUTAGES, ids=str)
-@pytest.mark.parametrize("pause", [0, 2, 5])
+@pytest.mark.parametrize("seconds_between", [0, 2, 5])
 async def test_a_held_image_is_covered_at_the_first_attempt_after_a_new_image(
-    node, fault, pause, autojump_clock
+    node, fault, seconds_between, autojump_clock
 ):
     node.registry.fault = fault
     await node.ask_for_new_image("team/app")
-    await trio.sleep(pause)
+    await trio.sleep(seconds_between)
 
     assert await node.pull("team/held") == "cluster"

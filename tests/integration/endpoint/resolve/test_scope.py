@@ -1,3 +1,5 @@
+import math
+
 import pytest
 import trio
 
@@ -6,12 +8,14 @@ from fakes.memory_store import MemoryStore
 from lab import images
 from spegel_gossip.endpoint.blobs import Blobs
 from spegel_gossip.endpoint.manifests import Manifests
-from spegel_gossip.endpoint.resolve.scope import ManifestScope
+from spegel_gossip.endpoint.resolve.scope import RETRY_TIMEOUT, ManifestScope
 from spegel_gossip.endpoint.responses import ForeignManifestError
 from spegel_gossip.net.splice.pump import close_source
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.range import parse_range_header
 from spegel_gossip.oci.reference import Reference
+
+LOOKUP_SECONDS = 1.25
 
 
 class UnreachableOwners:
@@ -22,7 +26,7 @@ class UnreachableOwners:
 
     async def lookup(self, key):
         self.lookups += 1
-        await trio.sleep(1.25)
+        await trio.sleep(LOOKUP_SECONDS)
 
 
 async def test_lookups_that_time_out_are_retried_only_until_the_deadline(autojump_clock):
@@ -32,7 +36,8 @@ async def test_lookups_that_time_out_are_retried_only_until_the_deadline(autojum
     assert not await scope.allows_with_retries(
         Reference.parse("registry.test/app:v1"), Digest.of(b"manifest")
     )
-    assert facts.lookups == 4
+    until_the_deadline = math.ceil(RETRY_TIMEOUT / LOOKUP_SECONDS)
+    assert facts.lookups == until_the_deadline + 1  # and a last one
 
 
 @pytest.mark.parametrize("is_local", [True, False])

@@ -6,6 +6,7 @@ import trio
 
 from fakes.lone_resolver import LoneResolver
 from spegel_gossip.endpoint.rules import RegistryConfig
+from spegel_gossip.ledger.attempts import RETRY_AFTER
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.oci.resolve_policy import ResolvePolicies
@@ -39,6 +40,10 @@ def behind(cache, server=None):
     return combine_hosts(hosts, has_cache=True)
 
 
+A_MOMENT = 0.001
+DROP_NOTICED_AFTER = 4
+KUBELET_BACK_OFF = RETRY_AFTER + 1
+
 FOUND = changed(
     ProbeResult(ProbeOutcome.FOUND, "scripted", Contact.COMPLETED, SERVER, ResolveStep.DONE, status=200)
 )
@@ -46,7 +51,7 @@ DENIED = changed(FOUND, outcome=ProbeOutcome.DENIED, status=401)
 NOT_FOUND = changed(FOUND, outcome=ProbeOutcome.NOT_FOUND, status=404)
 THROTTLED = changed(FOUND, outcome=ProbeOutcome.THROTTLED, status=429)
 REFUSED = changed(ProbeResult(ProbeOutcome.FAILED, "scripted", Contact.NONE, SERVER))
-DROPPED = changed(REFUSED, outcome=ProbeOutcome.UNREACHABLE, step_seconds=4)
+DROPPED = changed(REFUSED, outcome=ProbeOutcome.UNREACHABLE, step_seconds=DROP_NOTICED_AFTER)
 ERROR = changed(REFUSED, contact=Contact.CONNECTED, step=ResolveStep.REQUEST, status=503)
 NO_ROUTE = changed(ERROR, status=404)
 BAD_CERTIFICATE = changed(ERROR, outcome=ProbeOutcome.INCONCLUSIVE, status=0, has_bad_certificate=True)
@@ -101,7 +106,7 @@ class ScriptedNode(LoneResolver):
         if on_progress and result.step_seconds:
             waiting = result if result.outcome.is_failure else SILENT
             on_progress(changed(waiting, status=0, is_silent=True, is_pending=True))
-        await trio.sleep(result.step_seconds or 0.001)
+        await trio.sleep(result.step_seconds or A_MOMENT)
         return result
 
     async def observe(self, result, name=APP, kind=ProbeKind.RESOLVE, *, is_awaited=True):
@@ -110,7 +115,7 @@ class ScriptedNode(LoneResolver):
         run = self.probes.start(name, kind)
         run.is_awaited = is_awaited
         await run.done.wait()
-        await trio.sleep(0.001)
+        await trio.sleep(A_MOMENT)
         return run
 
     async def attempts(self, count, name=APP, **options):
@@ -119,7 +124,7 @@ class ScriptedNode(LoneResolver):
         served = []
         for _ in range(count):
             served.append(await self.is_resolved_by_cluster(name, **options))
-            await trio.sleep(11)
+            await trio.sleep(KUBELET_BACK_OFF)
         return served
 
 
@@ -127,7 +132,7 @@ class ScriptedContainerd:
     def __init__(self):
         self.opinions = []
         """The results of the next test pulls. After those, test pulls fail as the probe did."""
-        self.tests, self.test_seconds = 0, 0.001
+        self.tests, self.test_seconds = 0, A_MOMENT
         self.login, self.login_result, self.tested_logins, self.accepted_logins = NO_LOGIN, FOUND, [], []
 
     async def second_opinion(self, _name, failure):
@@ -140,7 +145,7 @@ class ScriptedContainerd:
 
     async def probe(self, _name, repeats, _on_progress):
         self.tested_logins.append(repeats.login)
-        await trio.sleep(0.001)
+        await trio.sleep(A_MOMENT)
         return changed(self.login_result, login=repeats.login)
 
     def accepted(self, _registry, login_key):

@@ -18,6 +18,7 @@ from spegel_gossip.probes.login import NO_LOGIN, UNREADABLE_LOGIN, LoginIdentity
 
 IMAGE, OTHER_IMAGE = (Reference("registry.test", "app", None, Digest.of(one)) for one in (b"a", b"b"))
 RIGHT, WRONG = LoginIdentity("right"), LoginIdentity("wrong")
+STARTED_AT_MS = 1_000
 
 
 class GrantingNode:
@@ -25,7 +26,7 @@ class GrantingNode:
         self._nursery = nursery
         self.facts = MemoryFacts()
         self.hashed = []
-        self.now_ms = 1_000
+        self.now_ms = STARTED_AT_MS
         self.restart()
 
     def restart(self):
@@ -44,7 +45,7 @@ class GrantingNode:
     async def pull(self, login, *, takes_ms=1):
         self.grants.requested(IMAGE, login)
         self.now_ms += takes_ms
-        self.grants.on_content(BlobAdded(IMAGE.digest, 1))
+        self.grants.on_content(BlobAdded(IMAGE.digest, size=1))
         await wait_all_tasks_blocked()
 
     async def renews(self, login):
@@ -141,7 +142,7 @@ async def test_pods_that_start_together_share_one_hash(node):
         for _ in range(5):
             pods.start_soon(node.grants.allows, IMAGE, RIGHT)
     node.grants.requested(IMAGE, RIGHT)
-    node.grants.on_content(BlobAdded(IMAGE.digest, 1))
+    node.grants.on_content(BlobAdded(IMAGE.digest, size=1))
 
     assert node.hashed == ["right"]
     assert node.grants.knows_any(IMAGE)
@@ -180,6 +181,6 @@ async def test_use_renews_only_an_old_grant_and_leaves_half_of_the_hashes_to_pul
 async def test_a_clock_that_goes_back_does_not_age_a_grant(node):
     for one in (RIGHT, *(LoginIdentity(f"token {number}") for number in range(FRESH_GRANTS))):
         await node.pull(one)
-    node.now_ms = 5
+    node.now_ms = STARTED_AT_MS // 2
 
     assert not await node.renews(RIGHT)

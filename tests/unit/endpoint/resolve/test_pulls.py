@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 import trio
 
-from fakes.lone_resolver import LAYER, ROOT
+from fakes.lone_resolver import LAYER, ROOT, STARTED_AT
 from fakes.memory_peers import MemoryRouter
 from spegel_gossip.endpoint.reasons import DeclineReason
 from spegel_gossip.endpoint.resolve import grants
@@ -49,6 +49,10 @@ IMAGE = pinned(APP, ROOT)
 OWN = LoginIdentity("own", is_own=True)
 SECRET = LoginIdentity("secret", PullLogin("ada", "password"))
 SILENT_TOKEN = changed(SILENT, contact=TOKEN_ERROR.contact, step=TOKEN_ERROR.step)
+NOW_MS, LONG_AGO_MS = STARTED_AT * 1_000, 5
+IMPORT_RANK = 5
+ANNOUNCED_SOON, ANNOUNCED_LATE = 0.05, 0.95
+"""Seconds until a manifest is announced: within its first few lookups, or just before the last."""
 
 
 @pytest.fixture(autouse=True)
@@ -61,7 +65,7 @@ def _quick_hashes(monkeypatch):
 
 async def grant(node, login):
     node.resolver.grants.requested(IMAGE, login)
-    await node.resolver.on_content(BlobAdded(ROOT, 1))
+    await node.resolver.on_content(BlobAdded(ROOT, size=1))
     await trio.sleep(1)
 
 
@@ -109,7 +113,7 @@ async def test_a_pull_that_the_cluster_has_resolved_earns_no_grant(start):
     assert await node.attempts(1, login=SECRET) == [True]
 
     await node.resolver.record_download(IMAGE, ROOT, SECRET)
-    await node.resolver.on_content(BlobAdded(ROOT, 1))
+    await node.resolver.on_content(BlobAdded(ROOT, size=1))
 
     assert not await node.resolver.grants.has_grant(IMAGE, SECRET)
 
@@ -208,7 +212,7 @@ async def test_a_declared_outage_ends_all_probes(node):
         ("fallback", Candidate(ROOT), FOUND, THROTTLED, True),
         ("fallback", Candidate(ROOT), FOUND, NOT_FOUND, False),
         ("fallback", Candidate(ROOT), DENIED, ERROR, False),
-        ("fallback", Candidate(ROOT, rank=5), FOUND, ERROR, False),
+        ("fallback", Candidate(ROOT, rank=IMPORT_RANK), FOUND, ERROR, False),
         ("fallback", Candidate(ROOT), FOUND, REFUSED, False),  # containerd gets through
         ("cluster", Candidate(ROOT), FOUND, ERROR, False),
     ],
@@ -290,7 +294,7 @@ async def test_explain_predicts_cover_once_a_login_has_a_grant_and_until_a_pull_
     assert await predicted() == (Action.REPORT_OUTAGE, True)
 
 
-@pytest.mark.parametrize(("served", "at_ms"), [(None, 10**12), (Candidate(ROOT, 5), 5)])
+@pytest.mark.parametrize(("served", "at_ms"), [(None, NOW_MS), (Candidate(ROOT, LONG_AGO_MS), LONG_AGO_MS)])
 async def test_another_programs_pull_is_confirmed_with_the_time_of_its_source(node, served, at_ms):
     node.hold(APP)
 
@@ -312,13 +316,13 @@ async def test_only_the_policy_cluster_serves_a_manifest_under_any_name(start):
 
 @pytest.mark.parametrize(
     ("is_known_elsewhere", "announced_after", "is_allowed"),
-    [(False, 1.0, True), (True, 0.1, True), (True, 1.0, False)],
+    [(False, ANNOUNCED_LATE, True), (True, ANNOUNCED_SOON, True), (True, ANNOUNCED_LATE, False)],
 )
 async def test_a_manifest_of_another_repository_gets_less_time_for_a_late_announcement(
     node, nursery, is_known_elsewhere, announced_after, is_allowed
 ):
     async def announce():
-        await trio.sleep(announced_after - 0.05)
+        await trio.sleep(announced_after)
         node.hold(APP)
 
     if is_known_elsewhere:
