@@ -108,7 +108,7 @@ def test_the_installer_only_warns_of_an_early_image_collection(upgrade, options,
 
 
 def test_without_the_right_the_installer_says_what_it_assumed(upgrade):
-    floor, _, output = upgrade("20%", NAMED, rights=[["nodes", ""]])
+    floor, _, output = upgrade("20%", NAMED, rights=[["nodes", ""], ["namespaces", ""]])
 
     assert floor is None
     assert "below 15% free disk space on n1 and n2" in output
