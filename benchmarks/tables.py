@@ -386,7 +386,7 @@ def footprint(saved: Results) -> Rows:
 
 @table
 def aged(saved: Results) -> Rows:
-    yield "what has filled the tables, besides the rows above", "MiB", "release 0.13.0"
+    yield "what has filled the tables, besides the rows above", "MiB"
     for stage, title in {
         "new": "nothing",
         "builds": "4,096 images were pulled and removed",
@@ -396,7 +396,7 @@ def aged(saved: Results) -> Rows:
         "copies": "4,096 spares or warm images were removed",
         "facts": "facts about logins, imports and purges",
     }.items():
-        yield title, *(f"{saved.median('aged', part, f'{stage}, MiB'):.0f}" for part in ("ours", "before"))
+        yield title, f"{saved.median('aged', 'ours', f'{stage}, MiB'):.0f}"
 
 
 @table
@@ -500,8 +500,7 @@ def overhead(saved: Results) -> str:
         f"For a new image, a mirror uses {new_image('ours')} CPU seconds per GB: least with the fast "
         f"registry, and most with the slow registry. Spegel uses only {new_image('spegel')} seconds per GB, "
         "because a new image goes straight from the registry to containerd. In a roll-out, a mirror's "
-        f"resident memory peaks at {ours:.0f} MiB, and Spegel's at {spegel:.0f} MiB. Those runs did not load "
-        "Quart, which adds 10 MiB to the mirror."
+        f"resident memory peaks at {ours:.0f} MiB, and Spegel's at {spegel:.0f} MiB."
     )
 
 
