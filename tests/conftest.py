@@ -151,7 +151,9 @@ def _restarted_timeout(item: pytest.Item):
 
 
 @pytest.hookimpl(trylast=True)
-def pytest_unconfigure() -> None:
+def pytest_unconfigure(config: pytest.Config) -> None:
+    if hasattr(config, "workerinput"):
+        return  # A finished xdist worker waits for the others. xdist then ends it, even if it hangs.
     # Python waits for all threads before it calls the exit handlers, and a broken test may have left one.
     sys.stdout.flush()
     faulthandler.dump_traceback_later(EXIT_TIMEOUT, exit=True, file=sys.__stderr__)
