@@ -180,7 +180,11 @@ def _source(attempt):
         downloads = {one.path for one in mirrored.requests if one.step == "blobs" and not one.is_probe}
         # On a slow machine, a pull may measure the registry with one blob.
         is_trial = len(downloads) == 1 and mirrored.seconds > 1
-        if (downloads or not mirrored.image) and not is_trial:
+        # Manifests come from the registry, so their fault can fail the pull as it does with no mirror.
+        may_fail = not attempt.plain.image and any(
+            one.step == "manifest" and one.sender == "pull" and one.met_fault for one in mirrored.requests
+        )
+        if (downloads or not (mirrored.image or may_fail)) and not is_trial:
             yield Difference("not from the peer", f"{len(downloads)} downloads; {mirrored.error}")
 
 
