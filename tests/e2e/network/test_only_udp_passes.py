@@ -70,9 +70,11 @@ def test_a_holder_with_blocked_tcp_delays_at_most_one_request(lab: Lab, fault: F
     for reference in references:
         holder.containerd.pull(reference)
         puller.wait_holders(reference, holder.name)
+    # Parallel requests would count one wait twice. The transfer service requests the config alone anyway.
+    in_turn = [] if puller.containerd.build.has_transfer_service else ["--max-concurrent-downloads=1"]
     with fault(holder, puller):
         for reference, image in zip(references, pushed, strict=True):
-            puller.containerd.pull(reference)
+            puller.containerd.pull(reference, arguments=in_turn)
             assert puller.containerd.wrong_digests(image.digests) == []
             # Gossip may have found out before the first pull did.
             assert puller.metrics().get(SWITCHES, 0) <= 1
