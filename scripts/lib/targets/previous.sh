@@ -2,7 +2,7 @@
 #
 # Exports it from the Git history into .tools/previous, unless it is there. It runs with this checkout's dependencies.
 #   scripts/make previous [image]       `image` also builds its container image
-commit=52d021fe # 0.14.0
+commit=1cb3e617 # 0.15.0
 target="$root/.tools/previous"
 ensure_venv
 if [ "$(cat "$target/.commit" 2>/dev/null)" != $commit ]; then
