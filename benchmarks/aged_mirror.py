@@ -20,7 +20,7 @@ from typing import Any
 import trio
 
 from spegel_gossip.cli.main import main
-from spegel_gossip.endpoint import decline, pause, renewals
+from spegel_gossip.endpoint import decline, manifest_downloads, pause
 from spegel_gossip.endpoint.resolve import grants
 from spegel_gossip.interfaces.content import BlobAdded, BlobRemoved, ImageRemoved
 from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
@@ -141,7 +141,11 @@ class Ageing:
         self._fill("PullSpace._handled Suspects._senders", new_digest, lambda: None)
         self._fill("StickyPulls._promised_until", new_pinned, new_time)
         self._fill("StickyPulls._failed_until", new_digest, new_time)
-        self._fill("Renewals._renewals", new_digest, lambda: renewals._Renewal(new_pinned(), new_time()))
+        self._fill(
+            "ManifestDownloads._attempts",
+            new_digest,
+            lambda: manifest_downloads._DownloadAttempt(new_pinned(), new_time()),
+        )
         self._fill("DiskKeeper._pulls", new_digest, lambda: (0.0, [new_digest() for _ in range(LAYERS)]))
         tables = "DiskKeeper.losses Slots._ended Region._lookups CopyChecker._verdicts"
         self._fill(tables, new_digest, lambda: (new_time(), None))

@@ -110,7 +110,7 @@ class Explainer:
             shape["stored"] = root in self._ledger.images.values()
             parts = await self._parts_of(root)
             shape["parts"] = await self._explain_all(parts, name, bypass)
-            await self._mark_renewals(shape, name)
+            await self._mark_manifests(shape, name)
             pull = attempt or (self._ledger.finished(root) if shape["stored"] else None)
             if pull is not None and pull.blobs:
                 shape["pull"] = self._describe(pull)
@@ -126,16 +126,18 @@ class Explainer:
         shape["summary"] = summarize(shape)
         return shape
 
-    async def _mark_renewals(self, shape: ExplainShape, name: Reference | None) -> None:
+    async def _mark_manifests(self, shape: ExplainShape, name: Reference | None) -> None:
         """Name the registry as the source of a peer's manifests, if the registry resolves the pull."""
         resolution = resolution_of(shape)
         if not (name and resolution and resolution["source"] == "upstream" and self._has_resolver):
             return
-        if not self._parts.config.renew_manifests or await self._parts.renewals.is_left_out(name.registry):
+        if not self._parts.config.renew_manifests or await self._parts.manifest_downloads.is_left_out(
+            name.registry
+        ):
             return
         for part in shape["parts"]:
             if part["role"] in {"index", "manifest"} and part["decision"]["source"] in {"peer", "wait"}:
-                part["decision"] = from_registry(DeclineReason.RENEWAL.words())
+                part["decision"] = from_registry(DeclineReason.REGISTRY_SENDS_MANIFESTS.words())
 
     async def _bypass(self, name: Reference | None) -> DecisionShape | None:
         if self._parts.declarations.is_paused():

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.checks import Readiness
-from spegel_gossip.endpoint.renewals import Renewals
+from spegel_gossip.endpoint.manifest_downloads import ManifestDownloads
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.endpoint.server import RegistryServer
 from spegel_gossip.interfaces.content import ContentStore
@@ -33,7 +33,7 @@ class InspectedParts:
     pump: Pump
     registry: RegistryServer
     resolver: Resolver
-    renewals: Renewals
+    manifest_downloads: ManifestDownloads
     readiness: Readiness
     fetcher: PeerBlobFetcher
     ledger: Ledger

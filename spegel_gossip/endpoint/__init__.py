@@ -5,30 +5,30 @@ registry port. To *decline* a request is to leave it to the registry.
 
 In the order in which a request passes through:
 
-server      passes requests to the application, and sends its responses
-app         the Quart application: every route, and the error handlers
-mirror      takes a request through test pulls, logins and the pause, and declines a miss
-logins      asks containerd for the pull secret, under the policy `login`
-host_port   in a pod, refuses clients outside the node
-hooks       the other parts of the node that the mirror consults first
-clients     tells which clients can fall back to the registry
-content     finds the content: the filters, then the local store, then peers
-resolve     resolves image names for container runtimes
-sticky      resolves them for podman, CRI-O and skopeo
-tags        resolves tags for other programs
-manifests   loads manifests
-renewals    leaves a pull's manifests to the registry that has resolved the pull
-blobs       serves blobs
-reasons     lists every reason for declining a request
-decline     declines a request so that a failed pull reports the registry's error
-responses   the response types, and the HTTP status of each exception
+server              passes requests to the application, and sends its responses
+app                 the Quart application: every route, and the error handlers
+mirror              takes a request through test pulls, logins and the pause, and declines a miss
+logins              asks containerd for the pull secret, under the policy `login`
+host_port           in a pod, refuses clients outside the node
+hooks               the other parts of the node that the mirror consults first
+clients             tells which clients can fall back to the registry
+content             finds the content: the filters, then the local store, then peers
+resolve             resolves image names for container runtimes
+sticky              resolves them for podman, CRI-O and skopeo
+tags                resolves tags for other programs
+manifests           loads manifests
+manifest_downloads  leaves a pull's manifests to the registry that has resolved the pull
+blobs               serves blobs
+reasons             lists every reason for declining a request
+decline             declines a request so that a failed pull reports the registry's error
+responses           the response types, and the HTTP status of each exception
 
 Beside that path:
 
-service     the interface that `mirror` and `standalone` offer to the application
-rules       the endpoint's settings and image filters
-pause       which requests a paused mirror still serves
-standalone  takes the mirror's place for `serve`, which has no cluster
-tag_lists   lists tags for `serve`
-metrics     Prometheus metrics
+service             the interface that `mirror` and `standalone` offer to the application
+rules               the endpoint's settings and image filters
+pause               which requests a paused mirror still serves
+standalone          takes the mirror's place for `serve`, which has no cluster
+tag_lists           lists tags for `serve`
+metrics             Prometheus metrics
 """

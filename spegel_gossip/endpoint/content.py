@@ -11,9 +11,9 @@ from functools import partial
 
 from spegel_gossip.endpoint.blobs import Blobs
 from spegel_gossip.endpoint.clients import Client
+from spegel_gossip.endpoint.manifest_downloads import ManifestDownloads
 from spegel_gossip.endpoint.manifests import Manifests, VerifiedManifest
 from spegel_gossip.endpoint.reasons import DeclineReason
-from spegel_gossip.endpoint.renewals import Renewals
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.endpoint.responses import (
     LOCAL,
@@ -57,7 +57,7 @@ class ContentFinder:
         config: RegistryConfig,
         reach: Reach | None,
         resolver: Resolver | None,
-        renewals: Renewals | None,
+        manifest_downloads: ManifestDownloads | None,
         store_client: Client,
         wall_clock: Callable[[], float],
     ) -> None:
@@ -70,7 +70,7 @@ class ContentFinder:
         self._config = config
         self._reach = reach
         self._resolver = resolver
-        self._renewals = renewals
+        self._manifest_downloads = manifest_downloads
         self._store_client = store_client
         self._wall_clock = wall_clock
         self._blobs = Blobs(store=store, fetcher=fetcher)
@@ -125,7 +125,7 @@ class ContentFinder:
             )
         elif isinstance(reference, Digest) and not is_head:
             await resolver.record_download(request.name, reference, login)
-            await self._decline_renewal(request, reference, ns=ns, connection=connection, login=login)
+            await self._leave_to_registry(request, reference, ns=ns, connection=connection, login=login)
             manifest = await resolver.fetch_manifest(request.name, reference, self._manifests)
             why = _BY_DIGEST[manifest.outcome]
         else:
@@ -133,7 +133,7 @@ class ContentFinder:
         self._record_references(request, (manifest.digest, *manifest.children))
         return _manifest_response(manifest).with_decision(why)
 
-    async def _decline_renewal(
+    async def _leave_to_registry(
         self,
         request: ManifestRequest,
         digest: Digest,
@@ -146,16 +146,16 @@ class ContentFinder:
 
         A runtime that sends no `ns`, such as Docker, would then take the layers from the registry too.
         """
-        if self._renewals is None or not ns or connection is None:
+        if self._manifest_downloads is None or not ns or connection is None:
             return
-        if await self._renewals.must_renew(
+        if await self._manifest_downloads.is_left_to_registry(
             request.name, digest, self._manifests, ns=ns, connection=connection, login=login
         ):
             if self._config.repository_scope:
                 with suppress(SpegelGossipError):
                     manifest = await self._manifests.get(digest, may_lease=False)
                     self._record_references(request, [*manifest.children])
-            raise DeferredToRegistryError(DeclineReason.RENEWAL)
+            raise DeferredToRegistryError(DeclineReason.REGISTRY_SENDS_MANIFESTS)
 
     async def _resolve(
         self, request: ManifestRequest, resolver: Resolver, *, may_hang: bool, login: LoginIdentity | None
@@ -165,8 +165,8 @@ class ContentFinder:
         `resolver` may decline the request, which makes the runtime ask the upstream registry instead.
         """
         name = request.name
-        if self._renewals is not None:
-            self._renewals.name_requested(name)
+        if self._manifest_downloads is not None:
+            self._manifest_downloads.name_requested(name)
         try:
             return await resolver.resolve(name, self._manifests, may_hang=may_hang, login=login)
         except DeferredToRegistryError as deferred:

@@ -41,10 +41,11 @@ DELIVERIES = Counter(
     ["ending"],
 )
 
-RENEWALS = Counter(
+MANIFEST_DOWNLOADS = Counter(
     "spegel_gossip_registry_renewals",
-    "Manifests that the mirror left to the registry because the registry had resolved the pull. The outcome "
-    "is `stored` if the registry sent the manifest, and `failed` if a peer had to send it instead.",
+    "Manifests that the mirror left to the registry, and that containerd has since stored. The outcome is "
+    "`stored` if the registry sent the manifest, and `failed` if a peer had to send it instead. A download "
+    "that the registry refused, or that failed without cover, is not counted.",
     ["outcome"],
 )
 

@@ -53,7 +53,7 @@ class DeclineReason(Enum):
     NO_MANIFEST = "no node could supply the manifest"
     """The cluster would have resolved the name, but its holders are gone or do not respond."""
 
-    # -- a download by digest: `manifests.py`, `blobs.py`, `resolve/scope.py` and `renewals.py`
+    # -- a download by digest: `manifests.py`, `blobs.py`, `resolve/scope.py` and `manifest_downloads.py`
     NO_HOLDER = "no peer sends it"
     """No node has it and this one should fetch it for all, or the registry is likely to be faster."""
 
@@ -66,7 +66,7 @@ class DeclineReason(Enum):
     FOREIGN_MANIFEST = "no node holds the manifest for this repository"
     """Otherwise a login for one repository would open the manifests of all others."""
 
-    RENEWAL = "the registry that resolves a name also sends its manifests"
+    REGISTRY_SENDS_MANIFESTS = "the registry that resolves a name also sends its manifests"
     """The registry can then block the image, and sees that the image is in use."""
 
     # -- podman and its relatives, which cannot fall back once they have a manifest: `sticky.py`

@@ -41,7 +41,7 @@ class StandaloneRegistry:
             config=RegistryConfig(default_registry=default_registry),
             reach=None,
             resolver=None,
-            renewals=None,
+            manifest_downloads=None,
             store_client=Client.RUNTIME,
             wall_clock=time.time,
         )

@@ -30,8 +30,8 @@ from spegel_gossip.node.advertising import AddressSelector
 from spegel_gossip.node.endpoint import make_host_port_guard, make_mirror, make_preparation, make_pull_proof
 from spegel_gossip.node.ledger import LedgerListeners
 from spegel_gossip.node.machine import Machine
+from spegel_gossip.node.manifest_downloads import make_manifest_downloads
 from spegel_gossip.node.membership import make_membership, make_readiness
-from spegel_gossip.node.renewing import make_renewals
 from spegel_gossip.node.resolution import (
     make_resolution,
 )
@@ -122,7 +122,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
     copier = _make_copier(config, machine, routing, resolver, swarm, pull_space)
 
     proof = make_pull_proof(config, storage.containerd, resolution, routing.declarations.is_paused)
-    renewals = make_renewals(resolver, resolution.path.prober.endpoints_of, swarm)
+    manifest_downloads = make_manifest_downloads(resolver, resolution.path.prober.endpoints_of, swarm)
     mirror = make_mirror(
         config,
         storage,
@@ -131,7 +131,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         fetcher=fetcher,
         swarm=swarm,
         ledger=ledger,
-        renewals=renewals,
+        manifest_downloads=manifest_downloads,
         preparation=make_preparation(membership.joiner, resolver, pull_space, copier),
         proof=proof,
         clock=clock,
@@ -151,7 +151,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
         pull_proof=proof,
         host_port_guard=guard,
         pull_path=resolution.path,
-        renewals=renewals,
+        manifest_downloads=manifest_downloads,
         status_listeners=status_listeners,
         store=store,
         credentials=wire.credentials,

@@ -13,8 +13,8 @@ from spegel_gossip.endpoint.content import ContentFinder
 from spegel_gossip.endpoint.decline import Decliner
 from spegel_gossip.endpoint.hooks import PullPreparation
 from spegel_gossip.endpoint.host_port import HostPortGuard
+from spegel_gossip.endpoint.manifest_downloads import ManifestDownloads
 from spegel_gossip.endpoint.mirror import Mirror
-from spegel_gossip.endpoint.renewals import Renewals
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.ledger.pulls import Ledger
 from spegel_gossip.membership.clock import ClusterClock
@@ -46,7 +46,7 @@ def make_mirror(
     fetcher: PeerBlobFetcher,
     swarm: Swarm,
     ledger: Ledger,
-    renewals: Renewals,
+    manifest_downloads: ManifestDownloads,
     preparation: PullPreparation,
     proof: PullProof | None,
     clock: ClusterClock,
@@ -62,7 +62,7 @@ def make_mirror(
         config=resolution.rules,
         reach=routing.reach if needs_reach(config) else None,
         resolver=resolver,
-        renewals=renewals if config.renew_manifests and has_containerd else None,
+        manifest_downloads=manifest_downloads if config.renew_manifests and has_containerd else None,
         store_client=store_client,
         wall_clock=clock.now,
     )
@@ -72,7 +72,7 @@ def make_mirror(
         storage.store,
         download_slots=resolution.path.download_slots,
         on_download=swarm.engine.slots.declined,
-        on_redirect=renewals.redirected,
+        on_redirect=manifest_downloads.redirected,
     )
     tester = None if resolution.opinion is None else resolution.opinion.tester
     return Mirror(

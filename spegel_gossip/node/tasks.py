@@ -77,7 +77,7 @@ TASKS: Final = {
     "member-cache": Task("saves the members' addresses"),
     "facts-file": Task("saves how and when images entered the cluster"),
     "fact-sharing": Task("copies facts about images between nodes"),
-    "renewals": Task("notices which manifests the registry has sent"),
+    "manifest_downloads": Task("notices which manifests the registry has sent"),
     "rates-file": Task("saves the measured rates of registries"),
     "tcp-watch": Task("probes members over TCP"),
     "distances": Task("measures how far away the members are"),

@@ -129,10 +129,10 @@ class Pull:
         if has_grown and self.state is State.LEFT and self._can_wait(now):
             self._move(Reason.MEASURED, now)
 
-    def renewed(self, manifest: Digest) -> None:
+    def manifest_declined(self, manifest: Digest) -> None:
         """Record a manifest that is left to the registry. Its round trip counts as with no mirror."""
-        self.schedule.record(is_completed=manifest not in self.workload.renewed)
-        self.workload.renewed[manifest] = None
+        self.schedule.record(is_completed=manifest not in self.workload.declined_manifests)
+        self.workload.declined_manifests[manifest] = None
 
     def closed(self, fetch: Fetch) -> None:
         self.workload.closed(fetch)

@@ -27,7 +27,7 @@ class Workload:
         """The latest request for each blob, or its lease once that has delivered."""
 
         self._manifests = 0
-        self.renewed: BoundedTable[Digest, None] = BoundedTable(MAX_BLOBS)
+        self.declined_manifests: BoundedTable[Digest, None] = BoundedTable(MAX_BLOBS)
         """The manifests that come from the registry without a request to the swarm."""
 
     def opened(self, fetch: Fetch, upcoming: Mapping[Digest, int]) -> bool:
@@ -82,6 +82,8 @@ class Workload:
                 download.remaining if (download := self._downloads.get(digest)) else size
                 for digest, size in self.sizes.items()
             ],
-            round_trips=len(self.renewed) + serial + math.ceil((len(self.sizes) - serial) / self.slots),
+            round_trips=len(self.declined_manifests)
+            + serial
+            + math.ceil((len(self.sizes) - serial) / self.slots),
             slots=self.slots,
         )

@@ -154,10 +154,10 @@ class Swarm:
         )
         return self.read(fetch, self.engine, self.peers)
 
-    def renewed(self, manifest: Digest) -> None:
+    def manifest_declined(self, manifest: Digest) -> None:
         """Record that a pull begins with a manifest that the mirror leaves to the registry."""
         pull = self.engine.pulls.join(self._upstream_of(manifest), trio.current_time(), is_manifest=True)
-        pull.renewed(manifest)
+        pull.manifest_declined(manifest)
         self.flush()
 
     def read(self, fetch: Fetch, engine: Reading, peers: Peers) -> Reader:

@@ -223,7 +223,7 @@ lease_holder_is_slow_and_a_trial_hangs = with_measured_registry(
     *(Pull(at, node, COLD.name) for node, at in enumerate((5, 5.5, 7))),
     RegistryFault(6, "hangs", 20, node=1),
 )
-trial_is_challenged = replace(  # a renewal of the manifest would fetch the token first
+trial_is_challenged = replace(  # the manifest's download would fetch the token first
     with_measured_registry([Node(up=10), FAST], ONE, *herd(ONE, [1]), has_logins=True),
     settings=(("renew-manifests", "false"),),
 )

@@ -14,7 +14,7 @@ FAILS_AT = 0.3
 UNAVAILABLE = {"peer-tls", "watchdog", "heap", "mounts", "startup-taint", "node-labels"}
 """The simulation has no TLS, processes, mounts or API server."""
 
-ONLY_LISTENERS = {"ledger", "renewals"}
+ONLY_LISTENERS = {"ledger", "manifest_downloads"}
 SIMULATED = [name for name in TASKS if name not in UNAVAILABLE | ONLY_LISTENERS]
 
 

@@ -42,7 +42,7 @@ ROWS = {
     "Repeat": {
         "refuses": f"(outage|slow peer): containerd (repeats .*|adds GET {_BLOB} bytes=[1-9].*)",
     },
-    "Renewal": {"manifest": "containerd downloads only the manifest"},
+    "Manifest download": {"manifest": "containerd downloads only the manifest"},
     "Entries": {
         "hosts.toml": r"writes /etc/containerd/certs\.d/(\.spegel-gossip\.)?_default(/\.?hosts\.toml[^/]*)?"
     },
@@ -134,7 +134,7 @@ def compare(actions, page):
         (["install: binds 0.0.0.0:29500"], "not listed: install: binds 0.0.0.0:29500"),
         (["pause: the mirror sends GET /v2/"], "goes on in a pause: pause: the mirror sends GET /v2/"),
         (["night: the mirror sends GET /v2/"], "happens without a pull: night: the mirror sends GET /v2/"),
-        ([], "never happens: Renewal (manifest)"),
+        ([], "never happens: Manifest download (manifest)"),
     ],
 )
 def test_a_difference_is_reported(actions, problem):

@@ -50,7 +50,7 @@ def test_the_last_holder_serves_its_warm_image_after_a_restart_in_an_outage(lab,
     assert outcomes == [None, image_id(image), None]
 
 
-def test_a_warm_pull_renews_the_image_at_its_registry(lab, tokens):
+def test_a_warm_pull_downloads_the_manifests_from_its_registry(lab, tokens):
     a, b, _ = lab.nodes
     name = lab.registry.push(image := images.index(10_801), "team/app", "v1")
     assert pull(a, name, LOGIN).image_id

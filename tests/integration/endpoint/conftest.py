@@ -81,7 +81,7 @@ def service(
         config=config,
         reach=reach,
         resolver=None,
-        renewals=None,
+        manifest_downloads=None,
         store_client=Client.RUNTIME,
         wall_clock=lambda: NOW,
     )

@@ -12,7 +12,7 @@ from spegel_gossip.endpoint.responses import (
 from spegel_gossip.oci.reference import TagName
 
 WITH_OWN_REASON = {
-    DeferredToRegistryError: DeferredToRegistryError(DeclineReason.RENEWAL),
+    DeferredToRegistryError: DeferredToRegistryError(DeclineReason.REGISTRY_SENDS_MANIFESTS),
     RegistryDownError: RegistryDownError(DeclineReason.REGISTRY_DECIDES, "down"),
     TagPolicyError: TagPolicyError(TagName.parse("r.example/app:v1"), DeclineReason.TAG_NEVER),
 }

@@ -1,10 +1,10 @@
 """Keeps the manifests of a warm or prefetched image hidden from containerd until a pod pulls it.
 
 containerd does not request a manifest that it stores, but the mirror needs that request to record a grant for
-the pull's login, and to renew the image at its registry. So the manifest is stored in a *wrapper*: a blob
-with the same bytes and a suffix, and therefore another digest. The copy's record names and protects the
-wrappers, so they last exactly as long as the copy, even without a mirror. The store serves the manifest under
-the manifest's original digest.
+the pull's login, and to show the registry that the image is in use. So the manifest is stored in a *wrapper*:
+a blob with the same bytes and a suffix, and therefore another digest. The copy's record names and protects
+the wrappers, so they last exactly as long as the copy, even without a mirror. The store serves the manifest
+under the manifest's original digest.
 """
 
 from __future__ import annotations

@@ -113,7 +113,7 @@ class MirrorUnderTest:
             config=config,
             reach=Reach(),
             resolver=self.resolver,
-            renewals=None,
+            manifest_downloads=None,
             store_client=Client.RUNTIME,
             wall_clock=time.time,
         )

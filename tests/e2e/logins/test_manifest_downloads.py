@@ -1,4 +1,4 @@
-"""containerd renews an image at its registry, with the pod's login, while the layers come from a peer."""
+"""containerd downloads manifests from the registry with the pod's login, and layers from a peer."""
 
 from contextlib import closing
 
@@ -45,7 +45,7 @@ def test_the_registry_sends_each_node_the_manifests_and_none_of_the_layers(lab, 
         assert lab.registry.blob_bytes() == 0
 
 
-def test_a_renewal_earns_a_grant_with_which_doctors_remedy_for_a_lost_image_works(lab, held):
+def test_a_download_earns_a_grant_with_which_doctors_remedy_for_a_lost_image_works(lab, held):
     (name, image), (a, b, c) = held, lab.nodes
     start(lab, name, POLICY)
     assert pull(b, name, LOGIN).image_id
@@ -68,7 +68,7 @@ def test_a_renewal_earns_a_grant_with_which_doctors_remedy_for_a_lost_image_work
         *(pytest.param(*one, marks=pytest.mark.matrix) for one in [(503, 1), (WEB_PAGE, 1)]),
     ],
 )
-def test_peers_send_a_manifest_that_the_registry_fails_to_renew(lab, held, response, failures):
+def test_peers_send_a_manifest_that_the_registry_fails_to_send(lab, held, response, failures):
     (name, image), b, refused = held, lab.nodes[1], []
     # Until it has stored a blob, containerd's garbage collection fails, and never discards a web page.
     assert pull(b, lab.registry.push(images.image(10_501), "team/pause", "v1"), LOGIN).image_id

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from spegel_gossip.endpoint.renewals import Renewals
+from spegel_gossip.endpoint.manifest_downloads import ManifestDownloads
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import normalize_registry
@@ -12,12 +12,12 @@ from spegel_gossip.probes.results import Contact, EndpointsOf, ProbeOutcome, Pro
 from spegel_gossip.transfer.swarm import Swarm
 
 
-def make_renewals(resolver: Resolver, endpoints_of: EndpointsOf, swarm: Swarm) -> Renewals:
+def make_manifest_downloads(resolver: Resolver, endpoints_of: EndpointsOf, swarm: Swarm) -> ManifestDownloads:
     async def is_left_out(registry: str) -> bool:
         latest = resolver.upstreams.latest_result(normalize_registry(registry))
         return not gets_renewals(await endpoints_of(registry), latest)
 
-    return Renewals(resolver, is_left_out, swarm.renewed)
+    return ManifestDownloads(resolver, is_left_out, swarm.manifest_declined)
 
 
 def gets_renewals(hosts: Sequence[RegistryEndpoint], latest: ProbeResult) -> bool:

@@ -53,7 +53,7 @@ def test_an_image_that_nodes_keep_pulling_stays_in_the_registry(can_redirect):
     assert run(*A_WEEK_LATER, nodes=4, images=(NEW,), can_redirect=can_redirect) == (4, [1] * 4)
 
 
-def test_without_renewals_the_registry_deletes_it():
+def test_with_manifests_from_peers_the_registry_deletes_it():
     scenario = Scenario((Node(),) * 4, (NEW,), A_WEEK_LATER, settings=(("renew-manifests", "false"),))
 
     assert [(one.rule, "not found" in one.text) for one in judge(scenario).findings] == [(FAILED, True)]
@@ -94,7 +94,7 @@ def test_a_blocked_image_stays_blocked(name):
     assert verdict.findings == []
 
 
-def test_without_renewals_a_pod_gets_a_blocked_image():
+def test_with_manifests_from_peers_a_pod_gets_a_blocked_image():
     verdict = judge(replace(BLOCK, settings=(("renew-manifests", "false"),)))
 
     assert {one.rule for one in verdict.findings} == {WRONG}
@@ -119,11 +119,11 @@ def test_a_failed_download_does_not_delay_the_cover_of_a_later_rate_limit():
 
 
 @pytest.mark.parametrize("outage", [RegistryFault(0, "refuses"), DeclareOutage(0, 0, 60)], ids=repr)
-def test_nothing_is_renewed_in_an_outage(outage):
+def test_peers_send_the_manifests_in_an_outage(outage):
     assert run(outage, Pull(2, 1, NAME)) == (0, [1])
 
 
-def test_a_pull_under_the_policy_cluster_is_not_renewed():
+def test_a_pull_under_the_policy_cluster_gets_its_manifests_from_peers():
     assert run(Pull(0, 1, NAME), settings=(("resolve-policy", ".*=cluster"),)) == (0, [1])
 
 

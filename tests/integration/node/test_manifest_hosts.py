@@ -1,8 +1,8 @@
-"""Which hosts.toml files leave a registry out of renewals. tests/simulation has whole pulls."""
+"""Which hosts.toml files leave a registry out of manifest_downloads. tests/simulation has whole pulls."""
 
 import pytest
 
-from spegel_gossip.node.renewing import gets_renewals
+from spegel_gossip.node.manifest_downloads import gets_renewals
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.probes.all_hosts import combine_hosts
 from spegel_gossip.probes.results import NO_RESULT, Contact, ProbeOutcome, ProbeResult

@@ -6,7 +6,11 @@ import pytest
 import trio
 
 from fakes.lone_resolver import ROOT
-from spegel_gossip.endpoint.renewals import MAX_RENEWAL_REDIRECTS, RENEWAL_MEMORY, Renewals
+from spegel_gossip.endpoint.manifest_downloads import (
+    ATTEMPT_MEMORY,
+    MAX_DOWNLOAD_REDIRECTS,
+    ManifestDownloads,
+)
 from spegel_gossip.endpoint.resolve.outages.evidence import RUN_LENGTH
 from spegel_gossip.interfaces.content import BlobAdded
 from spegel_gossip.ledger.attempts import RETRY_AFTER
@@ -31,7 +35,7 @@ from unit.endpoint.resolve.scripted import (
 MANIFEST = pinned(APP, ROOT)
 BLOCKED = changed(FOUND, outcome=ProbeOutcome.INCONCLUSIVE, status=412)
 SLOWLY_BLOCKED = changed(BLOCKED, step_seconds=PROBE_PATIENCE - 1)
-AS_AFTER_429 = MAX_RENEWAL_REDIRECTS + 1
+AS_AFTER_429 = MAX_DOWNLOAD_REDIRECTS + 1
 
 
 class Connection:
@@ -42,7 +46,7 @@ async def _is_left_out(_registry):
     return False
 
 
-class RenewingNode(ScriptedNode):
+class DownloadingNode(ScriptedNode):
     """A peer holds the image. Probes get `head` for a name, and `download` for the manifest."""
 
     def __init__(self, nursery, head=FOUND, download=BLOCKED, *, can_redirect=True, **options):
@@ -50,23 +54,23 @@ class RenewingNode(ScriptedNode):
         self.result = head
         self.downloads = repeat(download)
         self.can_redirect = can_redirect
-        self.renewals = Renewals(self.resolver, _is_left_out, lambda _digest: None)
+        self.manifest_downloads = ManifestDownloads(self.resolver, _is_left_out, lambda _digest: None)
         self.hold(APP)
 
     async def download(self, connection, requests=1):
         """Return who sends the manifest, if containerd asks up to this often."""
         for _ in range(requests):
             await self.fetch_manifest(APP)
-            if not await self.renewals.must_renew(
+            if not await self.manifest_downloads.is_left_to_registry(
                 MANIFEST, ROOT, self.manifests, ns=REGISTRY, connection=connection, login=None
             ):
                 return "peer"
             if self.can_redirect:
-                self.renewals.redirected(ROOT)
+                self.manifest_downloads.redirected(ROOT)
         return "registry"
 
     async def pull(self, requests=1, connection=None):
-        self.renewals.name_requested(APP)
+        self.manifest_downloads.name_requested(APP)
         await self.is_resolved_by_cluster(APP)
         return await self.download(connection or Connection(), requests)
 
@@ -77,7 +81,7 @@ class RenewingNode(ScriptedNode):
 
 @pytest.fixture
 async def start(nursery, virtual_time):
-    return lambda *results, **options: RenewingNode(nursery, *results, **options)
+    return lambda *results, **options: DownloadingNode(nursery, *results, **options)
 
 
 RETRIES = {
@@ -154,8 +158,8 @@ async def test_another_attempt_is_no_repeat(start):
     node = start(DENIED, DENIED)
     shared = Connection()
 
-    pods_at_once = {await node.download(Connection(), MAX_RENEWAL_REDIRECTS) for _ in range(3)}
-    secrets_in_turn = {await node.pull(MAX_RENEWAL_REDIRECTS, shared) for _ in range(3)}
+    pods_at_once = {await node.download(Connection(), MAX_DOWNLOAD_REDIRECTS) for _ in range(3)}
+    secrets_in_turn = {await node.pull(MAX_DOWNLOAD_REDIRECTS, shared) for _ in range(3)}
 
     assert pods_at_once == secrets_in_turn == {"registry"}
 
@@ -198,9 +202,9 @@ async def test_a_probe_that_may_use_up_a_rate_limit_spares_every_other_retry(sta
 
 async def test_a_pull_after_a_stored_or_forgotten_download_is_no_retry(node):
     await node.pull()
-    await node.renewals.on_content(BlobAdded(ROOT, 1))
+    await node.manifest_downloads.on_content(BlobAdded(ROOT, 1))
     await node.retry()
-    await trio.sleep(RENEWAL_MEMORY)
+    await trio.sleep(ATTEMPT_MEMORY)
     await node.retry()
 
     assert ProbeKind.MANIFEST not in node.sent

@@ -10,8 +10,8 @@ pod's login. Configs and layers still come from peers. The registry needs that r
 Docker Hub is left out, because it counts these downloads against its rate limit. What matters is the host
 that would respond, and not the image's name.
 
-The mirror never sees the registry's response, so a failed renewal may have been a refusal. Peers *cover* a
-renewal, by sending the manifest after all, only on this evidence:
+The mirror never sees the registry's response, so a failed attempt may have been a refusal. Peers *cover* a
+attempt, by sending the manifest after all, only on this evidence:
 
 - One attempt keeps repeating a redirected download, as containerd does after a 429.
 - The kubelet retries the pull, and `DownloadTest` shows that the registry fails.
@@ -47,22 +47,22 @@ from spegel_gossip.util.bounded import BoundedTable
 
 log = structlog.get_logger(__name__)
 
-MAX_RENEWAL_REDIRECTS: Final = 3
+MAX_DOWNLOAD_REDIRECTS: Final = 3
 """Redirects of one attempt's download after which a further request shows a rate limit.
 
 Challenges cause repeats too, so this is as many as possible. containerd sends a host five requests, of which
 the policy `login` takes one, and the cover needs one.
 """
 
-RENEWAL_MEMORY: Final = 1_800.0
-"""Seconds for which a failed renewal is remembered. This outlasts a hung download and the kubelet's wait."""
+ATTEMPT_MEMORY: Final = 1_800.0
+"""Seconds for which a failed attempt is remembered. This outlasts a hung download and the kubelet's wait."""
 
-MAX_RENEWALS: Final = 1_024
-"""Renewals whose manifest is not stored yet. At the limit, the oldest needs one more retry to be covered."""
+MAX_DOWNLOAD_ATTEMPTS: Final = 1_024
+"""Attempts without a stored manifest. At the limit, the oldest needs one more retry to be covered."""
 
 
 @dataclass(slots=True)
-class _Renewal:
+class _DownloadAttempt:
     """The latest attempt to download a manifest. `began_at` is the time of the first attempt."""
 
     name: Reference
@@ -82,21 +82,21 @@ class _Renewal:
         return trio.current_time() - self.began_at
 
 
-class Renewals:
+class ManifestDownloads:
     def __init__(
         self,
         resolver: Resolver,
         is_left_out: Callable[[str], Awaitable[bool]],
-        on_renewal: Callable[[Digest], None],
+        on_decline: Callable[[Digest], None],
     ) -> None:
         """`is_left_out` says whether Docker Hub, or no host at all, would get a registry's downloads."""
         self._resolver = resolver
         self.is_left_out = is_left_out
-        self._on_renewal = on_renewal
-        self._renewals: BoundedTable[Digest, _Renewal] = BoundedTable(MAX_RENEWALS)
+        self._on_decline = on_decline
+        self._attempts: BoundedTable[Digest, _DownloadAttempt] = BoundedTable(MAX_DOWNLOAD_ATTEMPTS)
         """By digest alone, because containerd never downloads one digest twice in parallel."""
 
-    async def must_renew(
+    async def is_left_to_registry(
         self,
         name: Reference,
         digest: Digest,
@@ -114,67 +114,67 @@ class Renewals:
         may_cover = resolver.may_cover_download(name)
         is_declared_down = may_cover and resolver.upstreams.is_declared_down(name)
         if resolver.blobs.lacks_registry(digest) or is_declared_down or await self.is_left_out(ns):
-            self._renewals.pop(digest, None)
+            self._attempts.pop(digest, None)
             return False
-        renewal, failed = self._join(name, digest, connection)
-        is_in_doubt = failed is not None or renewal.redirects == MAX_RENEWAL_REDIRECTS
-        if may_cover and is_in_doubt and not renewal.is_covered:
+        attempt, failed = self._join(name, digest, connection)
+        is_in_doubt = failed is not None or attempt.redirects == MAX_DOWNLOAD_REDIRECTS
+        if may_cover and is_in_doubt and not attempt.is_covered:
             with trio.move_on_after(PULL_WAIT), suppress(RoutingError, NotAManifestError):
                 manifest = await manifests.get(digest, may_lease=False)
-                renewal.is_covered = await self._has_evidence(renewal, failed, login)
-                if renewal.is_covered and manifest.is_index and failed is not None:
+                attempt.is_covered = await self._has_evidence(attempt, failed, login)
+                if attempt.is_covered and manifest.is_index and failed is not None:
                     for child in manifest.children:  # so that each is tested without another failed attempt
-                        self._renewals[child] = replace(failed, name=pinned(name, child))
-        if renewal.is_covered:
+                        self._attempts[child] = replace(failed, name=pinned(name, child))
+        if attempt.is_covered:
             log.warning("the registry fails to send a manifest, so it comes from peers", image=str(name))
             return False
-        self._on_renewal(digest)
+        self._on_decline(digest)
         return True
 
     def name_requested(self, name: Reference) -> None:
         """Record that another attempt begins, in case its client reuses a connection."""
-        for renewal in self._renewals.values():
-            if repository_of(renewal.name) == repository_of(name):
-                renewal.connection = None
+        for attempt in self._attempts.values():
+            if repository_of(attempt.name) == repository_of(name):
+                attempt.connection = None
 
     def redirected(self, digest: Digest) -> None:
-        if renewal := self._renewals.get(digest):
-            renewal.redirects += 1
+        if attempt := self._attempts.get(digest):
+            attempt.redirects += 1
 
     async def on_content(self, event: ContentEvent) -> None:
         if not isinstance(event, BlobAdded) or event.is_hidden:
             return
-        if renewal := self._renewals.pop(event.digest, None):
-            metrics.RENEWALS.labels("failed" if renewal.is_covered else "stored").inc()
+        if attempt := self._attempts.pop(event.digest, None):
+            metrics.MANIFEST_DOWNLOADS.labels("failed" if attempt.is_covered else "stored").inc()
 
     def _join(
         self, name: Reference, digest: Digest, connection: Connection
-    ) -> tuple[_Renewal, _Renewal | None]:
+    ) -> tuple[_DownloadAttempt, _DownloadAttempt | None]:
         """Return a request's attempt. For the first request of a retry, also return the failed attempt."""
-        attempt = _Renewal(name, trio.current_time(), weakref.ref(connection))
-        earlier = self._renewals.get(digest)
+        attempt = _DownloadAttempt(name, trio.current_time(), weakref.ref(connection))
+        earlier = self._attempts.get(digest)
         failed = None
-        if earlier is not None and earlier.name == name and earlier.age < RENEWAL_MEMORY:
+        if earlier is not None and earlier.name == name and earlier.age < ATTEMPT_MEMORY:
             if earlier.connection == attempt.connection:
                 return earlier, None
             attempt.began_at = earlier.began_at
             if earlier.age >= RETRY_AFTER and not earlier.has_probe_downloaded:
                 failed = earlier
-        self._renewals[digest] = attempt
+        self._attempts[digest] = attempt
         return attempt, failed
 
     async def _has_evidence(
-        self, renewal: _Renewal, failed: _Renewal | None, login: LoginIdentity | None
+        self, attempt: _DownloadAttempt, failed: _DownloadAttempt | None, login: LoginIdentity | None
     ) -> bool:
-        test = DownloadTest(self._resolver.upstreams.probes, renewal.name)
+        test = DownloadTest(self._resolver.upstreams.probes, attempt.name)
         if failed is None:
             # containerd can also repeat a download that is refused with 401.
             return not await test.is_refused()
-        login = await self._resolver.effective_login(renewal.name, login or NO_LOGIN)
+        login = await self._resolver.effective_login(attempt.name, login or NO_LOGIN)
         # A redirected download would have shown a rate limit by its repeats.
         if await test.is_failing(login, may_be_limited=failed.redirects == 0):
             return True
         if test.has_downloaded:
-            renewal.has_probe_downloaded = True
+            attempt.has_probe_downloaded = True
             await trio.sleep(RATE_WINDOW)
         return False
