@@ -142,10 +142,9 @@ class Ageing:
         self._fill("StickyPulls._promised_until", new_pinned, new_time)
         self._fill("StickyPulls._failed_until", new_digest, new_time)
         self._fill(
-            "ManifestDownloads._attempts",
-            new_digest,
-            lambda: manifest_downloads._DownloadAttempt(new_pinned(), new_time()),
+            "ManifestDownloads._attempts", new_pinned, lambda: manifest_downloads._DownloadAttempt(new_time())
         )
+        self._fill("DockerHub._verdicts", new_repository, lambda: (True, new_time()))
         self._fill("DiskKeeper._pulls", new_digest, lambda: (0.0, [new_digest() for _ in range(LAYERS)]))
         tables = "DiskKeeper.losses Slots._ended Region._lookups CopyChecker._verdicts"
         self._fill(tables, new_digest, lambda: (new_time(), None))
@@ -176,7 +175,7 @@ class Ageing:
         await self._fill_facts(FactKind.PUBLIC, lambda: f"{new_repository()} at {URL}")
         await self._fill_facts(FactKind.PRIVATE, new_repository)
         self._fill("Attempts._attempts", new_repository, lambda: [PullAttempt(new_tag(), NOW_MS)])
-        self._fill("Surveyor._due_at_ms Decliner._is_split", new_repository, new_time)
+        self._fill("Surveyor._due_at_ms Decliner._is_split Decliner._doubted_at", new_repository, new_time)
         self._fill("Decliner._downloads", new_repository, lambda: decline._RedirectedDownloads.for_slots(3))
         self._fill("PauseGate._pulls", new_pair, lambda: pause._Pull(new_time()))
         self._fill("Pulls._failing_until Pulls._failed_at", new_pair, new_time)

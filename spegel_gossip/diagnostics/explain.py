@@ -131,9 +131,9 @@ class Explainer:
         resolution = resolution_of(shape)
         if not (name and resolution and resolution["source"] == "upstream" and self._has_resolver):
             return
-        if not self._parts.config.renew_manifests or await self._parts.manifest_downloads.is_left_out(
-            name.registry
-        ):
+        docker_hub = self._parts.manifest_downloads.docker_hub
+        is_counted = await docker_hub.would_respond(name, ns=name.registry, may_probe=False)
+        if is_counted or not self._parts.config.renew_manifests:
             return
         for part in shape["parts"]:
             if part["role"] in {"index", "manifest"} and part["decision"]["source"] in {"peer", "wait"}:

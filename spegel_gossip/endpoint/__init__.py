@@ -17,7 +17,8 @@ resolve             resolves image names for container runtimes
 sticky              resolves them for podman, CRI-O and skopeo
 tags                resolves tags for other programs
 manifests           loads manifests
-manifest_downloads  leaves a pull's manifests to the registry that has resolved the pull
+manifest_downloads  decides whether the registry or a peer sends a manifest
+docker_hub          finds out whether Docker Hub would get that download
 blobs               serves blobs
 reasons             lists every reason for declining a request
 decline             declines a request so that a failed pull reports the registry's error

@@ -16,6 +16,9 @@ Where a redirect is not safe, the mirror sends the error that hides least:
 A redirect is an extra attempt: if it fails, containerd still asks every host. With a cache in the list, each
 miss would therefore be paid twice, which is why the mirror redirects only to a single remaining host.
 
+A redirected request may lose its login, if containerd or the registry distrusts redirects. containerd then
+keeps repeating the name's request, so the downloads of such a pull are not redirected.
+
 The mirror's entry cannot copy the registry's `ca` to allow a redirect. With any TLS setting on an `http`
 entry, containerd falls back from HTTPS to HTTP, and would do so for the redirected request too. A pull secret
 could then travel in clear.
@@ -70,6 +73,12 @@ MAX_NAME_REDIRECTS: Final = 2
 containerd asks a third time only after a status such as 401 or 429, which outranks the mirror's error.
 """
 
+LOGIN_DOUBT: Final = 60.0
+"""Seconds after a name's redirects have failed in which a download's repeats do not show a rate limit.
+
+A download does not say which of a repository's pulls it belongs to, so a later name cannot end the doubt.
+"""
+
 MAX_SLOTS: Final = 128
 """More download slots than this count as no limit, because no image has more layers."""
 
@@ -109,6 +118,9 @@ class _RedirectedDownloads:
     latest: deque[Digest]
     gives_up_at: float = math.inf
 
+    may_lose_login: bool = False
+    """Whether a name has exceeded `MAX_NAME_REDIRECTS` since this pull began."""
+
     @classmethod
     def for_slots(cls, slots: int) -> Self:
         # The request at hand has one slot, so all but `slots - 1` of these are over.
@@ -137,9 +149,12 @@ class Decliner:
         *,
         download_slots: Callable[[], int] = lambda: DEFAULT_SLOTS,
         on_download: Callable[..., None] = lambda **_: None,
-        on_redirect: Callable[[Digest], None] = lambda _digest: None,
+        on_redirect: Callable[[Reference], None] = lambda _name: None,
     ) -> None:
-        """`on_download` learns whether each declined download `is_redirected`, and so keeps its slot."""
+        """`on_download` learns whether each declined download `is_redirected`, and so keeps its slot.
+
+        `on_redirect` learns of each redirected download, unless the request may lose its login.
+        """
         self._next_host = next_host
         self._is_slow_to_fail = is_slow_to_fail
         self._store = store
@@ -151,6 +166,9 @@ class Decliner:
 
         self._names: WeakKeyDictionary[Connection, _RedirectedName] = WeakKeyDictionary()
         """containerd resolves each name on a connection of its own."""
+
+        self._doubted_at: BoundedTable[str, float] = BoundedTable(MAX_REPOSITORIES)
+        """When a name of each repository last failed to show that a redirect keeps the login."""
 
         self._is_split: BoundedTable[str, bool] = BoundedTable(MAX_REPOSITORIES)
         """Whether containerd began the latest download from a repository as parallel ranges."""
@@ -174,7 +192,12 @@ class Decliner:
                 self._is_split[repository_of(request.name)] = wanted is not None
             return None
         earlier.redirects += 1
-        if isinstance(request, BlobRequest) or (is_head and earlier.redirects > MAX_NAME_REDIRECTS):
+        if isinstance(request, BlobRequest):
+            return _failed_request(earlier.response, request.name)
+        if is_head and earlier.redirects > MAX_NAME_REDIRECTS:
+            self._doubt(request.name)
+            if pull := self._downloads.get(repository_of(request.name)):
+                pull.may_lose_login = True
             return _failed_request(earlier.response, request.name)
         return earlier.response
 
@@ -188,25 +211,42 @@ class Decliner:
         """Return the response to send in place of `miss`, which is a 404 or reports an outage."""
         name = request.name
         if name.digest is not None and exchange.request.method == "GET":
-            # All ranges of a split download would pass the mirror, and they cannot fall back if it stops.
-            may_split = "range" in exchange.request.headers and self._is_split.get(repository_of(name), True)
-            url = None if may_split else await self._next_url(name, exchange.request)
-            pull = self._downloads.get(repository_of(name)) if containerd.requeues_downloads else None
-            if url is not None and pull and not await pull.admit(name.digest, self._is_arriving):
-                url = None
-            self._on_download(is_redirected=url is not None)
-            if url is None:
-                return _bad_gateway(miss)
-            self._on_redirect(name.digest)
-            return _redirect(miss, url)
+            return await self._decline_download(miss, name, name.digest, exchange.request, containerd)
         if not containerd.ranks_errors:
             return replace(miss, status=404, message="")
         if self._is_slow_to_fail(name):
+            self._doubt(name)
             return _failed_request(miss, name, "is temporarily unavailable (timeout)")
         if isinstance(request, BlobRequest) or (url := await self._next_url(name, exchange.request)) is None:
             return _failed_request(miss, name)
         redirected = self._names[exchange.connection] = _RedirectedName(name, _redirect(miss, url))
         return redirected.response
+
+    async def _decline_download(
+        self,
+        miss: RegistryResponse,
+        name: Reference,
+        digest: Digest,
+        request: Request,
+        containerd: ContainerdRelease,
+    ) -> RegistryResponse:
+        repository = repository_of(name)
+        pull = self._downloads.get(repository)
+        # All ranges of a split download would pass the mirror, and they cannot fall back if it stops.
+        may_split = "range" in request.headers and self._is_split.get(repository, True)
+        may_lose_login = pull is not None and pull.may_lose_login
+        url = None if may_split or may_lose_login else await self._next_url(name, request)
+        if url and pull and containerd.requeues_downloads and not await pull.admit(digest, self._is_arriving):
+            url = None
+        self._on_download(is_redirected=url is not None)
+        if url is None:
+            return _bad_gateway(miss)
+        if trio.current_time() - self._doubted_at.get(repository, -math.inf) > LOGIN_DOUBT:
+            self._on_redirect(name)
+        return _redirect(miss, url)
+
+    def _doubt(self, name: Reference) -> None:
+        self._doubted_at[repository_of(name)] = trio.current_time()
 
     def _is_arriving(self, digest: Digest) -> bool:
         partial = self._store.partials().get(digest)

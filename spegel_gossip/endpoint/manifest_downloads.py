@@ -1,27 +1,35 @@
-"""If the registry has resolved a pull, containerd downloads that pull's manifests from the registry.
+"""Decides whether the registry or a peer sends a manifest that containerd downloads.
 
-Such a download is a *renewal*. It is the very request that containerd would send with no mirror, with the
-pod's login. Configs and layers still come from peers. The registry needs that request for two reasons:
+The registry normally sends it. That download is the very request that containerd would send with no mirror,
+with the pod's login. Configs and layers still come from peers. The registry needs the request because:
 
 - A resolved name is not an approval. Harbor answers the `HEAD` for a vulnerable image's index, and refuses
   only the `GET` of the platform's manifest.
 - Registries delete what nobody has pulled for some days. Harbor and zot count only a manifest's `GET`.
 
-Docker Hub is left out, because it counts these downloads against its rate limit. What matters is the host
-that would respond, and not the image's name.
+A peer sends the manifest at once in these cases:
 
-The mirror never sees the registry's response, so a failed attempt may have been a refusal. Peers *cover* a
-attempt, by sending the manifest after all, only on this evidence:
+1. The cluster has resolved the pull's name, and not the registry.
+2. Docker Hub would get the download, or hosts.toml lists no host that could (`docker_hub.py`).
+3. `--no-renew-manifests` is set, or the store is not containerd's (`node/endpoint.py`).
+4. The client sends no `ns`, as Docker does, or cannot fall back, as podman cannot (`content.py`).
 
-- One attempt keeps repeating a redirected download, as containerd does after a 429.
-- The kubelet retries the pull, and `DownloadTest` shows that the registry fails.
-- An operator has declared an outage.
+The mirror never sees the registry's response, so a failed download may have been a refusal. A peer therefore
+*covers* a download only on this evidence of a fault, and never under the policy `registry`:
+
+5. An operator has declared an outage.
+6. One attempt keeps repeating a redirected download, as containerd does after a 429, and a probe meets no
+   refusal. containerd repeats after a 401 too, so `decline.py` reports only the redirects that it trusts to
+   keep the login.
+7. The kubelet retries the pull, and `DownloadTest` shows that the registry fails.
+
+In every case, some node must hold the manifest for the same repository (`resolve/scope.py`).
 """
 
 from __future__ import annotations
 
 import weakref
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
@@ -30,7 +38,8 @@ import structlog
 import trio
 
 from spegel_gossip.endpoint import metrics
-from spegel_gossip.endpoint.manifests import Manifests
+from spegel_gossip.endpoint.docker_hub import DockerHub
+from spegel_gossip.endpoint.manifests import Manifests, VerifiedManifest
 from spegel_gossip.endpoint.resolve.outages.downloads import DownloadTest
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.endpoint.resolve.upstreams import RATE_WINDOW
@@ -54,6 +63,11 @@ Challenges cause repeats too, so this is as many as possible. containerd sends a
 the policy `login` takes one, and the cover needs one.
 """
 
+HOLDER_WAIT: Final = 2.0
+"""Seconds that a rate-limited download waits for another node of its herd to get the manifest."""
+
+HOLDER_POLL_INTERVAL: Final = 0.1
+
 ATTEMPT_MEMORY: Final = 1_800.0
 """Seconds for which a failed attempt is remembered. This outlasts a hung download and the kubelet's wait."""
 
@@ -65,7 +79,6 @@ MAX_DOWNLOAD_ATTEMPTS: Final = 1_024
 class _DownloadAttempt:
     """The latest attempt to download a manifest. `began_at` is the time of the first attempt."""
 
-    name: Reference
     began_at: float
 
     connection: weakref.ref[Connection] | None = None
@@ -84,17 +97,13 @@ class _DownloadAttempt:
 
 class ManifestDownloads:
     def __init__(
-        self,
-        resolver: Resolver,
-        is_left_out: Callable[[str], Awaitable[bool]],
-        on_decline: Callable[[Digest], None],
+        self, resolver: Resolver, docker_hub: DockerHub, on_decline: Callable[[Digest], None]
     ) -> None:
-        """`is_left_out` says whether Docker Hub, or no host at all, would get a registry's downloads."""
         self._resolver = resolver
-        self.is_left_out = is_left_out
+        self.docker_hub = docker_hub
         self._on_decline = on_decline
-        self._attempts: BoundedTable[Digest, _DownloadAttempt] = BoundedTable(MAX_DOWNLOAD_ATTEMPTS)
-        """By digest alone, because containerd never downloads one digest twice in parallel."""
+        self._attempts: BoundedTable[Reference, _DownloadAttempt] = BoundedTable(MAX_DOWNLOAD_ATTEMPTS)
+        """By repository and digest, because one repository may fail while another blocks the same image."""
 
     async def is_left_to_registry(
         self,
@@ -106,25 +115,26 @@ class ManifestDownloads:
         connection: Connection,
         login: LoginIdentity | None,
     ) -> bool:
-        """Return whether a manifest's download is left to the registry.
-
-        `ns` is the pod's spelling of the registry, by which containerd chooses its hosts.
-        """
+        """`name` is the repository with `digest`, and `ns` the pod's spelling of the registry."""
         resolver = self._resolver
+        deadline = trio.current_time() + PULL_WAIT
         may_cover = resolver.may_cover_download(name)
-        is_declared_down = may_cover and resolver.upstreams.is_declared_down(name)
-        if resolver.blobs.lacks_registry(digest) or is_declared_down or await self.is_left_out(ns):
-            self._attempts.pop(digest, None)
+        if (
+            resolver.blobs.lacks_registry(digest)
+            or (may_cover and resolver.upstreams.is_declared_down(name))
+            or await self.docker_hub.would_respond(name, ns=ns, may_probe=may_cover)
+        ):
+            self._attempts.pop(name, None)
             return False
-        attempt, failed = self._join(name, digest, connection)
-        is_in_doubt = failed is not None or attempt.redirects == MAX_DOWNLOAD_REDIRECTS
-        if may_cover and is_in_doubt and not attempt.is_covered:
-            with trio.move_on_after(PULL_WAIT), suppress(RoutingError, NotAManifestError):
-                manifest = await manifests.get(digest, may_lease=False)
-                attempt.is_covered = await self._has_evidence(attempt, failed, login)
-                if attempt.is_covered and manifest.is_index and failed is not None:
-                    for child in manifest.children:  # so that each is tested without another failed attempt
-                        self._attempts[child] = replace(failed, name=pinned(name, child))
+        attempt, failed = self._join(name, connection)
+        if may_cover and not attempt.is_covered:
+            with trio.move_on_at(deadline), suppress(RoutingError, NotAManifestError):
+                if failed is not None:
+                    manifest = await manifests.get(digest, may_lease=False)
+                    await self._test_retry(name, manifest, attempt, failed, login)
+                elif attempt.redirects == MAX_DOWNLOAD_REDIRECTS:
+                    await _wait_for_holder(digest, manifests)
+                    attempt.is_covered = not await DownloadTest(resolver.upstreams.probes, name).is_refused()
         if attempt.is_covered:
             log.warning("the registry fails to send a manifest, so it comes from peers", image=str(name))
             return False
@@ -133,48 +143,74 @@ class ManifestDownloads:
 
     def name_requested(self, name: Reference) -> None:
         """Record that another attempt begins, in case its client reuses a connection."""
-        for attempt in self._attempts.values():
-            if repository_of(attempt.name) == repository_of(name):
+        self.docker_hub.pull_began(name)
+        for manifest, attempt in self._attempts.items():
+            if repository_of(manifest) == repository_of(name):
                 attempt.connection = None
 
-    def redirected(self, digest: Digest) -> None:
-        if attempt := self._attempts.get(digest):
+    def redirected(self, name: Reference) -> None:
+        if attempt := self._attempts.get(name):
             attempt.redirects += 1
 
     async def on_content(self, event: ContentEvent) -> None:
         if not isinstance(event, BlobAdded) or event.is_hidden:
             return
-        if attempt := self._attempts.pop(event.digest, None):
-            metrics.MANIFEST_DOWNLOADS.labels("failed" if attempt.is_covered else "stored").inc()
+        names = [name for name in self._attempts if name.digest == event.digest]
+        if ended := [self._attempts.pop(name) for name in names]:
+            is_covered = any(attempt.is_covered for attempt in ended)
+            metrics.MANIFEST_DOWNLOADS.labels("failed" if is_covered else "stored").inc()
 
     def _join(
-        self, name: Reference, digest: Digest, connection: Connection
+        self, name: Reference, connection: Connection
     ) -> tuple[_DownloadAttempt, _DownloadAttempt | None]:
         """Return a request's attempt. For the first request of a retry, also return the failed attempt."""
-        attempt = _DownloadAttempt(name, trio.current_time(), weakref.ref(connection))
-        earlier = self._attempts.get(digest)
+        attempt = _DownloadAttempt(trio.current_time(), weakref.ref(connection))
+        earlier = self._attempts.get(name)
         failed = None
-        if earlier is not None and earlier.name == name and earlier.age < ATTEMPT_MEMORY:
+        if earlier is not None and earlier.age < ATTEMPT_MEMORY:
             if earlier.connection == attempt.connection:
                 return earlier, None
             attempt.began_at = earlier.began_at
             if earlier.age >= RETRY_AFTER and not earlier.has_probe_downloaded:
                 failed = earlier
-        self._attempts[digest] = attempt
+        self._attempts[name] = attempt
         return attempt, failed
 
-    async def _has_evidence(
-        self, attempt: _DownloadAttempt, failed: _DownloadAttempt | None, login: LoginIdentity | None
-    ) -> bool:
-        test = DownloadTest(self._resolver.upstreams.probes, attempt.name)
-        if failed is None:
-            # containerd can also repeat a download that is refused with 401.
-            return not await test.is_refused()
-        login = await self._resolver.effective_login(attempt.name, login or NO_LOGIN)
-        # A redirected download would have shown a rate limit by its repeats.
-        if await test.is_failing(login, may_be_limited=failed.redirects == 0):
-            return True
-        if test.has_downloaded:
+    async def _test_retry(
+        self,
+        name: Reference,
+        manifest: VerifiedManifest,
+        attempt: _DownloadAttempt,
+        failed: _DownloadAttempt,
+        login: LoginIdentity | None,
+    ) -> None:
+        """Cover `attempt` if the registry is at fault for the `failed` one."""
+        resolver = self._resolver
+        test = DownloadTest(resolver.upstreams.probes, name)
+        attempt.is_covered = await test.is_failing(
+            await resolver.effective_login(name, login or NO_LOGIN),
+            resolved=resolver.names_at_registry(name),
+            # A redirected download would have shown a rate limit by its repeats.
+            may_be_limited=failed.redirects == 0,
+        )
+        if attempt.is_covered and manifest.is_index:
+            for child in manifest.children:  # so that each is tested without another failed attempt
+                self._attempts[pinned(name, child)] = replace(failed)
+        elif not attempt.is_covered and test.has_downloaded:
             attempt.has_probe_downloaded = True
             await trio.sleep(RATE_WINDOW)
-        return False
+
+
+async def _wait_for_holder(digest: Digest, manifests: Manifests) -> None:
+    """Return once a node has supplied the manifest.
+
+    Raises:
+        RoutingError: none has within `HOLDER_WAIT`.
+    """
+    gives_up_at = trio.current_time() + HOLDER_WAIT
+    while trio.current_time() < gives_up_at:
+        with suppress(RoutingError):
+            await manifests.get(digest, may_lease=False)
+            return
+        await trio.sleep(HOLDER_POLL_INTERVAL)
+    await manifests.get(digest, may_lease=False)

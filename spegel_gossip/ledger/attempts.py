@@ -325,9 +325,10 @@ class Attempts:
         """Return the recent attempts that were left to the registry, and that no success has followed."""
         return [one for one in self._named(name) if one.state in _UNFINISHED and one.is_recent(now_ms)]
 
-    def names_at_registry(self, name: Reference, now_ms: int) -> set[Reference]:
-        """Return the names of the repository's recent attempts that the registry may still be serving."""
-        return {one.name for one in self._beside(name) if one.state in _AT_REGISTRY and one.is_recent(now_ms)}
+    def names_at_registry(self, name: Reference, now_ms: int) -> list[Reference]:
+        """Return the repository's names that the registry may still be serving, the latest first."""
+        attempts = (one for one in reversed(self._beside(name)) if one.state in _AT_REGISTRY)
+        return [*dict.fromkeys(one.name for one in attempts if one.is_recent(now_ms))]
 
     def failing(self, now_ms: int) -> Iterator[PullAttempt]:
         """Yield the latest attempt of each held name that containerd keeps failing to resolve."""

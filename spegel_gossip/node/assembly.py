@@ -12,7 +12,9 @@ from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.inspected import InspectedParts
 from spegel_gossip.diagnostics.pull_errors import DiagnosingPuller
 from spegel_gossip.diagnostics.pull_proof import PullProof
+from spegel_gossip.endpoint.docker_hub import DockerHub
 from spegel_gossip.endpoint.host_port import HostPortGuard
+from spegel_gossip.endpoint.manifest_downloads import ManifestDownloads
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.endpoint.server import RegistryServer
 from spegel_gossip.interfaces.pulling import ImagePuller
@@ -30,7 +32,6 @@ from spegel_gossip.node.advertising import AddressSelector
 from spegel_gossip.node.endpoint import make_host_port_guard, make_mirror, make_preparation, make_pull_proof
 from spegel_gossip.node.ledger import LedgerListeners
 from spegel_gossip.node.machine import Machine
-from spegel_gossip.node.manifest_downloads import make_manifest_downloads
 from spegel_gossip.node.membership import make_membership, make_readiness
 from spegel_gossip.node.resolution import (
     make_resolution,
@@ -122,7 +123,8 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
     copier = _make_copier(config, machine, routing, resolver, swarm, pull_space)
 
     proof = make_pull_proof(config, storage.containerd, resolution, routing.declarations.is_paused)
-    manifest_downloads = make_manifest_downloads(resolver, resolution.path.prober.endpoints_of, swarm)
+    docker_hub = DockerHub(resolver.upstreams.probes, resolution.path.prober.endpoints_of)
+    manifest_downloads = ManifestDownloads(resolver, docker_hub, swarm.manifest_declined)
     mirror = make_mirror(
         config,
         storage,

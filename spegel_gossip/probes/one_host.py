@@ -46,6 +46,7 @@ from spegel_gossip.probes.results import (
     ProbeOutcome,
     ProbeResult,
     ResolveStep,
+    is_docker_hub_url,
     query_for,
 )
 from spegel_gossip.probes.sample import SAMPLE_BYTES, time_sample
@@ -202,6 +203,7 @@ class _Exchange:
         self._message = ""
         self._rate = math.inf
         self._is_block_page = False
+        self._is_from_docker_hub = False
         self._digest: Digest | None = None
         self.certificate_error: ssl.SSLCertVerificationError | None = None
 
@@ -232,6 +234,7 @@ class _Exchange:
             message=self._message,
             is_silent=self._deadline.cancelled_caught,
             is_block_page=self._is_block_page,
+            is_from_docker_hub=self._is_from_docker_hub,
             round_trip=self._dialer.round_trip,
             lookup_seconds=self._dialer.lookup_seconds,
             response_seconds=self._response_seconds,
@@ -383,6 +386,7 @@ class _Exchange:
 
     async def _call(self, method: str, url: str) -> _Response:
         response = await self._follow(method, url, self._authorized.token if self._authorized else "")
+        self._is_from_docker_hub = is_docker_hub_url(response.url)
         if response.digest or (response.status == 401 and "www-authenticate" in response.headers):
             self._contact = Contact.RESPONDED
         return response

@@ -204,6 +204,9 @@ class ProbeResult:
     is_block_page: bool = False
     """Whether a 403 was a web page. A firewall or a CDN has then refused this node, whatever the image."""
 
+    is_from_docker_hub: bool = False
+    """Whether Docker Hub has sent the last response, perhaps after a redirect."""
+
     round_trip: float = 0.0
     lookup_seconds: float = 0.0
 
@@ -337,8 +340,12 @@ EndpointsOf = Callable[[str], Awaitable[Sequence[RegistryEndpoint]]]
 
 
 def is_docker_hub(endpoint: RegistryEndpoint) -> bool:
+    return is_docker_hub_url(endpoint.url)
+
+
+def is_docker_hub_url(url: str) -> bool:
     """Docker Hub has several names, such as `registry-1.docker.io` and `registry.hub.docker.com`."""
-    return f".{urlsplit(endpoint.url).hostname}".rstrip(".").endswith((".docker.io", ".docker.com"))
+    return f".{urlsplit(url).hostname}".rstrip(".").endswith((".docker.io", ".docker.com"))
 
 
 def query_for(endpoint: RegistryEndpoint, registry: str) -> str:

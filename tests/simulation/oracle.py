@@ -158,7 +158,7 @@ class _Judge:
         if is_on_node or "min-copies" in self._settings:
             return True
         is_limited = any(
-            one.kind == 429 and one.requests in {"all", "manifests", "downloads"}
+            one.kind == 429 and one.requests in {"all", "manifests", "downloads", "digests"}
             for one in self._registry_faults
             if overlap(one, attempt.started_at, attempt.ended_at)
         )

@@ -378,6 +378,7 @@ class _Pull:
             url = urlsplit(response.headers["location"])
             if url.scheme != "http":
                 raise PullError(f"failed to do request: {url.geturl()}")
+            headers = headers | {"referer": f"http://{host[0]}{target}"}
             host, target = (url.hostname, url.port or 80), url._replace(scheme="", netloc="").geturl()
 
     async def _log_in(self, challenge):

@@ -70,7 +70,7 @@ class Catalog:
             "os": "linux",
             "architecture": platform.architecture,
             "rootfs": rootfs,
-            "name": image.name,
+            "name": image.copy_of or image.name,
         }
         config = self._add(json.dumps(document).encode(), CONFIG, "config")
         document = {"schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": parts}
@@ -109,6 +109,7 @@ class RegistryModel:
         self.manifest_downloads = Counter()
         self.probed = Counter()
         """The bytes of each blob that mirrors have requested, even if they did not wait for all."""
+        self._is_sending_manifest = False
         self.faults = {}
         """For each active `RegistryFault`: the host that it affects, or None for all."""
 
@@ -133,9 +134,12 @@ class RegistryModel:
         match = _PATH.fullmatch(request.path)
         if self._settings.is_hosted and request.headers["host"].startswith(self._settings.blob_host):
             return self._content(request, *match.groups())
+        if self._settings.ignores_redirected_logins and "referer" in request.headers:
+            request.headers.pop("authorization", None)
         is_user = request.headers.get("authorization") in {LOGIN, "Bearer user"}
         kinds = {"all", match and match[2], "anonymous" if match and not is_user else None}
         kinds.add("downloads" if match and request.method == "GET" else None)
+        kinds.add("digests" if "/manifests/sha256:" in request.path else None)
         faults = [
             one
             for one, host in self.faults.items()
@@ -164,10 +168,23 @@ class RegistryModel:
             response = self._content(request, *match.groups())
         response = next((Response(fault.kind) for fault in faults if isinstance(fault.kind, int)), response)
         if {"manifests", "downloads"} <= kinds and response.status < 300:
+            if not await self._take_manifest_turn():
+                return Response(429)
             digest = response.headers["docker-content-digest"]
             self._used_at[match[1], digest] = self._wall_clock()
             self.manifest_downloads[self._catalog.labels[digest]] += 1
         return response
+
+    async def _take_manifest_turn(self):
+        if self._is_sending_manifest:
+            return False
+        if self._settings.manifest_turn:
+            self._is_sending_manifest = True
+            try:
+                await trio.sleep(self._settings.manifest_turn)
+            finally:
+                self._is_sending_manifest = False
+        return True
 
     async def respond_as_cache(self, request, _client):
         cache = self._settings.cache
@@ -175,6 +192,8 @@ class RegistryModel:
             return Response(200, {}, b"{}")
         match = _PATH.fullmatch(request.path.replace(f"/v2{cache.path}/", "/v2/", 1))
         if match is None or cache.kind == "empty" or (match[1] in self._private and cache.kind != "open"):
+            return Response(404)
+        if cache.kind == "popular" and not match[1].startswith("library/"):
             return Response(404)
         response = self._content(request, *match.groups())
         if (request.method, match[2], response.status) == ("GET", "manifests", 200):

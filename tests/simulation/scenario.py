@@ -77,15 +77,16 @@ class Node(_Value):
 class Cache(_Value):
     """Another host in hosts.toml, between the mirror and the registry, on the registry's link.
 
-    | kind   | behaviour                                                   |
-    |--------|-------------------------------------------------------------|
-    | public | serves the public images, also while the registry is down   |
-    | open   | also serves the private ones to anyone, as Spegel does      |
-    | empty  | responds with 404                                           |
-    | dead   | each connection fails after 3 s, as when ARP gets no answer |
+    | kind    | behaviour                                                   |
+    |---------|-------------------------------------------------------------|
+    | public  | serves the public images, also while the registry is down   |
+    | popular | serves only those in the project `library`                  |
+    | open    | also serves the private ones to anyone, as Spegel does      |
+    | empty   | responds with 404                                           |
+    | dead    | each connection fails after 3 s, as when ARP gets no answer |
     """
 
-    kind: Literal["public", "open", "empty", "dead"]
+    kind: Literal["public", "popular", "open", "empty", "dead"]
     path: str = ""
     """A path below `/v2`, such as `/hub`, which hosts.toml gives with `override_path`."""
 
@@ -105,6 +106,10 @@ class Registry(_Value):
     cache: Cache | None = None
     is_hosted: bool = False
     """Whether connections pay for TLS and slow start, and tokens and blobs come from two further hosts."""
+    manifest_turn: float = 0
+    """Seconds that a manifest's download takes, during which all other such downloads get a 429."""
+    ignores_redirected_logins: bool = False
+    """Imitates a containerd that sends no login after a redirect."""
 
     @property
     def token_host(self):
@@ -138,6 +143,8 @@ class Image(_Value):
     """Whether the name points to an index, which also lists another platform."""
     blocked_with: int | None = None
     """The status with which the registry and its cache refuse only the `GET` of the platform's manifest."""
+    copy_of: str | None = None
+    """The name of an image with the same layers, whose digest this one shares."""
 
     @property
     def registry(self):
@@ -298,7 +305,8 @@ class RegistryFault(_Value):
     at: float
     kind: int | Literal["late", "silent", "hangs", "refuses", "unreachable", "no such host"]
     duration: float = inf
-    requests: Literal["all", "blobs", "manifests", "downloads", "anonymous"] = "all"
+    requests: Literal["all", "blobs", "manifests", "downloads", "digests", "anonymous"] = "all"
+    """`downloads` are all `GET`s of content, and `digests` all requests for a manifest by its digest."""
     node: int | None = None
     """The only node that is affected."""
     delay: float = 0

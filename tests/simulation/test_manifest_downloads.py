@@ -112,6 +112,52 @@ def test_peers_cover_the_retry_if_only_downloads_fail(registries, fault, can_red
     assert run(*events, registries=registries, can_redirect=can_redirect) == (0, [2])
 
 
+@pytest.mark.parametrize("registries", [WITH_TOKENS, (Registry(),)], ids=["tokens", "open"])
+@pytest.mark.parametrize(("fault", "can_redirect"), [(502, True), (503, True), (429, False)])
+def test_peers_cover_the_retry_if_only_tags_still_work(registries, fault, can_redirect):
+    events = RegistryFault(0, fault, requests="digests"), Pull(1, 1, NAME)
+
+    assert run(*events, registries=registries, can_redirect=can_redirect) == (0, [2])
+
+
+def test_two_repositories_with_one_digest_are_covered_on_the_first_retry():
+    staging = replace(APP, name="registry.test/staging/app:v1", copy_of=NAME)
+    events = RegistryFault(0, 503, requests="downloads"), Pull(1, 1, NAME), Pull(2, 1, staging.name)
+
+    assert run(*events, images=(APP, staging)) == (0, [2, 2])
+
+
+@pytest.mark.parametrize("turn", [0.3, 1.5])
+@pytest.mark.parametrize("is_private", [False, True], ids=["public", "private"])
+def test_a_herd_shares_the_manifests_that_the_registry_sends_to_one_client_at_a_time(turn, is_private):
+    pulls = (Pull(0, node, NAME, has_login=True) for node in range(4))
+    registries = (Registry(has_logins=True, manifest_turn=turn),)
+    scenario = Scenario((Node(),) * 4, (replace(NEW, is_private=is_private),), (*pulls,), registries, age=3)
+    verdict = judge(scenario)
+
+    assert [[bool(one.digest) for one in pull] for pull in verdict.mirrored.pulls.values()] == [[True]] * 4
+    assert verdict.findings == []
+
+
+IGNORES_LOGINS = (Registry(has_logins=True, ignores_redirected_logins=True),)
+
+
+@pytest.mark.parametrize("delay", [0, 0.1, 0.15, 0.2, 0.25, 0.3])
+def test_a_block_holds_if_redirects_lose_the_login(delay):
+    """The second pod's name can arrive between the first pod's name and its download."""
+    pods = TWO_PODS[0], Pull(3 + delay, 1, NAME, retries=1)
+    images = (replace(BLOCKED, is_private=True),)
+    verdict = judge(replace(BLOCK, images=images, events=pods, registries=IGNORES_LOGINS))
+
+    assert not any(one.digest for attempts in verdict.mirrored.pulls.values() for one in attempts)
+
+
+def test_the_registry_sends_the_manifests_if_redirects_lose_the_login():
+    images = (replace(APP, is_private=True),)
+
+    assert run(Pull(1, 1, NAME, has_login=True), images=images, registries=IGNORES_LOGINS) == (1, [1])
+
+
 def test_a_failed_download_does_not_delay_the_cover_of_a_later_rate_limit():
     limits = RegistryFault(0, 429, requests="downloads"), RegistryFault(5, 429, requests="manifests")
 
@@ -134,6 +180,7 @@ def test_a_pull_under_the_policy_cluster_gets_its_manifests_from_peers():
         ("registry.hub.docker.com", None, 0),
         ("docker.io", Cache("public"), 1),
         ("docker.io", Cache("dead"), 0),
+        ("docker.io", Cache("empty"), 0),
         ("notdocker.io", None, 1),
     ],
     ids=str,
@@ -142,3 +189,14 @@ def test_docker_hub_is_left_out_if_it_would_respond(host, cache, downloads):
     image, registry = replace(APP, name=f"{host}/library/app:v1"), Registry(host, cache=cache)
 
     assert run(Pull(0, 1, image.name), images=(image,), registries=(registry,)) == (downloads, [1])
+
+
+@pytest.mark.parametrize("order", [1, -1], ids=["popular first", "rare first"])
+def test_a_cache_of_popular_images_gets_only_their_downloads(order):
+    popular = replace(APP, name="docker.io/library/app:v1")
+    rare = replace(APP, name="docker.io/team/app:v1", layers=layers("rare", 2000), is_private=True)
+    images = (popular, rare)[::order]
+    pulls = [Pull(2 * turn, 1, image.name, has_login=True) for turn, image in enumerate(images)]
+    registries = (Registry("docker.io", has_logins=True, cache=Cache("popular")),)
+
+    assert run(*pulls, images=images, registries=registries) == (1, [1, 1])

@@ -253,8 +253,12 @@ class Resolver:
 
         A rule may match only the pull's tag, which a download does not name.
         """
-        names = {name, *self._attempts.names_at_registry(name, self._unix_ms())}
+        names = {name, *self.names_at_registry(name)}
         return all(effective_policy(one, self._config) is not ResolvePolicy.REGISTRY for one in names)
+
+    def names_at_registry(self, name: Reference) -> list[Reference]:
+        """Return the names of the pulls that a manifest's download may belong to, the latest first."""
+        return self._attempts.names_at_registry(name, self._unix_ms())
 
     def checks_login(self, name: Reference) -> bool:
         return effective_policy(name, self._config) is ResolvePolicy.LOGIN and self._filters.allows_image(

@@ -208,10 +208,16 @@ class Upstreams:
     def _can_check_in_background(self, name: Reference, situation: Situation) -> bool:
         """Return whether a pull goes ahead at once, so that its check only serves the next pull.
 
-        If no node holds the image, a check can only make a failure quicker and clearer. That is not worth
-        three round trips to a far registry that has shown no sign of trouble.
+        Even a connection to a far registry is not worth the wait, if the check `_only_explains` a failure.
         """
-        if situation.origin is not Origin.ABSENT or self.distance(name.registry) <= NEAR:
+        return self.distance(name.registry) > NEAR and self._only_explains(name, situation)
+
+    def _only_explains(self, name: Reference, situation: Situation) -> bool:
+        """Return whether a check could only make an unlikely failure quicker and clearer.
+
+        That holds if no node has the image, and the registry has shown no sign of trouble.
+        """
+        if situation.origin is not Origin.ABSENT:
             return False
         if situation.has_failed or situation.is_suspect:
             return False
@@ -270,7 +276,10 @@ class Upstreams:
         waiting = [host for host in run.result.hosts if host.is_pending]
         step = max((host.step for host in waiting), default=ResolveStep.CONNECTION)
         if run.kind.is_check and step > ResolveStep.CONNECTION:
-            return run.moved_at + CHECK_PATIENCE
+            # A connection to a proxy does not show that the registry's packets arrive.
+            is_connected = any(host.contact >= Contact.CONNECTED for host in waiting)
+            is_enough = is_connected and self._only_explains(run.name, situation)
+            return run.moved_at if is_enough else run.moved_at + CHECK_PATIENCE
         is_first = not (situation.is_retry or situation.has_failed)
         if step.depends_on_login and situation.origin is Origin.PULLED and is_first:
             return run.started_at + CHECK_PATIENCE  # No result would cover this attempt.

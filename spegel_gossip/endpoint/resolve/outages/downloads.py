@@ -1,15 +1,18 @@
 """Tells a registry that fails to send a manifest from a registry that refuses to send it.
 
 containerd has just resolved the image's name, so the registry is up and accepts the pod's login. A probe's
-failed `GET` therefore counts only if the registry answers the probe's `HEAD` too. Otherwise probes take
-another route than containerd, or only guests fail, and the pod may have met a refusal.
+failed `GET` therefore counts only if the registry answers a probe's `HEAD` too: that of the manifest, or else
+that of the name. Otherwise probes take another route than containerd, or only guests fail, and the pod may
+have met a refusal.
 
 Pulls do not share this evidence, and it is not kept: it concerns one manifest, which containerd then stores.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from typing import Final
 
 import trio
 
@@ -20,6 +23,7 @@ from spegel_gossip.endpoint.resolve.outages.shared_probes import ProbeRunner
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.probes.login import LoginIdentity
 from spegel_gossip.probes.results import (
+    CHECK_PATIENCE,
     NO_RESULT,
     PROBE_WAIT,
     TEST_TIMEOUT,
@@ -28,6 +32,9 @@ from spegel_gossip.probes.results import (
     ProbeOutcome,
     ProbeResult,
 )
+
+MAX_NAMES: Final = 3
+"""The latest names of a repository that get a `HEAD`. At the limit, the pull may need another retry."""
 
 
 @dataclass(eq=False)
@@ -48,19 +55,20 @@ class DownloadTest:
                 return 400 <= status < 500 and status not in {408, 429}
         return False
 
-    async def is_failing(self, login: LoginIdentity, *, may_be_limited: bool) -> bool:
+    async def is_failing(
+        self, login: LoginIdentity, *, resolved: Sequence[Reference], may_be_limited: bool
+    ) -> bool:
         """Return whether `RUN_LENGTH` downloads in a row end in a server error, a timeout or a rate limit.
 
-        `may_be_limited` is False if the pod's own download is known to have met no rate limit.
+        `resolved` has the names that may be the pull's own. `may_be_limited` is False if the pod's own
+        download is known to have met no rate limit.
         """
-        head = NO_RESULT
-        with trio.move_on_after(TEST_TIMEOUT):
-            head = await self._send(ProbeKind.RESOLVE)
-        if head.contact is not Contact.COMPLETED or head.outcome > ProbeOutcome.INCONCLUSIVE:
+        head = await self._answered_head(resolved)
+        if not _is_answered(head):
             return False
         is_public = head.outcome is ProbeOutcome.FOUND
         # All hosts must fail. If there is only one, the downloads reuse the token.
-        as_guest = None if head.has_cache else head
+        as_guest = None if await self.probes.has_cache(self.manifest.registry) else head
         if await self._keeps_failing(as_guest, counts_rate_limit=may_be_limited and is_public):
             return True
         is_refused = is_public and not self.has_downloaded
@@ -68,6 +76,33 @@ class DownloadTest:
             return False
         with_login = replace(NO_RESULT, endpoint=head.endpoint, login=login, is_download=True)
         return await self._keeps_failing(with_login, counts_rate_limit=False)
+
+    async def _answered_head(self, resolved: Sequence[Reference]) -> ProbeResult:
+        """Return the result of a `HEAD` for the manifest. If that fails or stalls, try the names too.
+
+        A cache without its storage can still resolve a tag.
+        """
+        head = NO_RESULT
+        has_failed = trio.Event()
+
+        async def ask(name: Reference) -> None:
+            nonlocal head
+            result = await self._send(ProbeKind.RESOLVE, name=name)
+            is_fault = result.outcome.is_failure or result.outcome is ProbeOutcome.THROTTLED
+            if _is_answered(result) or (name == self.manifest and not is_fault):
+                head = result
+                nursery.cancel_scope.cancel()
+            has_failed.set()
+
+        with trio.move_on_after(TEST_TIMEOUT):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(ask, self.manifest)
+                with trio.move_on_after(CHECK_PATIENCE):
+                    await has_failed.wait()
+                for name in resolved[:MAX_NAMES]:
+                    if name != self.manifest:
+                        nursery.start_soon(ask, name)
+        return head
 
     async def _keeps_failing(self, repeats: ProbeResult | None, *, counts_rate_limit: bool) -> bool:
         """The first download has a probe's full patience, so that a slow refusal is no timeout."""
@@ -98,10 +133,17 @@ class DownloadTest:
             self.has_downloaded = True
         return result
 
-    async def _send(self, kind: ProbeKind, repeats: ProbeResult | None = None) -> ProbeResult:
+    async def _send(
+        self, kind: ProbeKind, repeats: ProbeResult | None = None, *, name: Reference | None = None
+    ) -> ProbeResult:
         if self.probes.logins and repeats and repeats.login:
             result = await self.probes.logins.probe(self.manifest, repeats, lambda _so_far: None)
         else:
-            result = await self.probes.send(self.manifest, kind, repeats=repeats)
+            result = await self.probes.send(name or self.manifest, kind, repeats=repeats)
         metrics.PROBES.labels(result.outcome.name.lower()).inc()
         return result
+
+
+def _is_answered(head: ProbeResult) -> bool:
+    """Return whether the registry has shown a manifest, or has demanded a login for it."""
+    return head.contact is Contact.COMPLETED and head.outcome <= ProbeOutcome.INCONCLUSIVE

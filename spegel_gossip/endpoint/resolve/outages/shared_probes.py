@@ -240,6 +240,10 @@ class ProbeRunner:
         result = await self.raw_probe(run.name, run.kind, repeats=run.repeats, on_progress=on_progress)
         return await self._without_rootless(run.name, run.kind, result)
 
+    async def has_cache(self, registry: str) -> bool:
+        """Return whether hosts.toml lists a cache, even one that a probe of a tag would skip."""
+        return any(host.is_cache for host in await self._endpoints_of(registry))
+
     async def has_had_root(self, registry: str) -> bool:
         """Return whether `/v2/` has ever worked at the registry itself, so that a 404 there is a fault."""
         servers = [pending_at(one) for one in await self._endpoints_of(registry) if not one.is_cache]

@@ -85,6 +85,7 @@ class ScriptedNode(LoneResolver):
             filters=filters,
         )
         self.result, self.by_repository, self.endpoints, self.sent = DENIED, {}, [SERVER], []
+        self.by_name = {}
         self.downloads = iter(())
         """The results of the next probes that download a manifest. Later ones get `result`."""
         self.catalog, self.upstreams = self.resolver.catalog, self.resolver.upstreams
@@ -99,6 +100,8 @@ class ScriptedNode(LoneResolver):
     async def _probe(self, name, kind, *, on_progress=None, **_):
         self.sent.append(kind)
         result = self.result if kind.is_check else self.by_repository.get(name.repository, self.result)
+        if kind is ProbeKind.RESOLVE:
+            result = self.by_name.get(name, result)
         if kind is ProbeKind.MANIFEST:
             result = next(self.downloads, result)
         if kind.is_check and result.step >= _PASSED_CHECKS[kind].step:

@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from fakes.lone_resolver import ROOT
+from spegel_gossip.endpoint.docker_hub import DockerHub
 from spegel_gossip.endpoint.manifest_downloads import (
     ATTEMPT_MEMORY,
     MAX_DOWNLOAD_REDIRECTS,
@@ -17,7 +18,7 @@ from spegel_gossip.ledger.attempts import RETRY_AFTER
 from spegel_gossip.ledger.pulls import STALL_TIMEOUT
 from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.probes.login import LoginIdentity
-from spegel_gossip.probes.results import PROBE_PATIENCE, ProbeKind, ProbeOutcome
+from spegel_gossip.probes.results import PROBE_PATIENCE, Contact, ProbeKind, ProbeOutcome
 from unit.endpoint.resolve.scripted import (
     APP,
     DENIED,
@@ -34,16 +35,13 @@ from unit.endpoint.resolve.scripted import (
 
 MANIFEST = pinned(APP, ROOT)
 BLOCKED = changed(FOUND, outcome=ProbeOutcome.INCONCLUSIVE, status=412)
+BLOCKED_HEAD = changed(BLOCKED, contact=Contact.RESPONDED)
 SLOWLY_BLOCKED = changed(BLOCKED, step_seconds=PROBE_PATIENCE - 1)
 AS_AFTER_429 = MAX_DOWNLOAD_REDIRECTS + 1
 
 
 class Connection:
     pass
-
-
-async def _is_left_out(_registry):
-    return False
 
 
 class DownloadingNode(ScriptedNode):
@@ -54,7 +52,9 @@ class DownloadingNode(ScriptedNode):
         self.result = head
         self.downloads = repeat(download)
         self.can_redirect = can_redirect
-        self.manifest_downloads = ManifestDownloads(self.resolver, _is_left_out, lambda _digest: None)
+        self.manifest_downloads = ManifestDownloads(
+            self.resolver, DockerHub(self.probes, self._endpoints_of), lambda _digest: None
+        )
         self.hold(APP)
 
     async def download(self, connection, requests=1):
@@ -66,7 +66,7 @@ class DownloadingNode(ScriptedNode):
             ):
                 return "peer"
             if self.can_redirect:
-                self.manifest_downloads.redirected(ROOT)
+                self.manifest_downloads.redirected(MANIFEST)
         return "registry"
 
     async def pull(self, requests=1, connection=None):
@@ -108,6 +108,28 @@ async def test_a_retry_is_covered_only_on_evidence(start, head, download, sender
     assert await node.pull() == "registry"
     assert ProbeKind.MANIFEST not in node.sent
     assert await node.retry() == sender
+
+
+@pytest.mark.parametrize(
+    ("by_digest", "by_tag", "download", "sender"),
+    [
+        (MANIFEST_ERROR, FOUND, MANIFEST_ERROR, "peer"),
+        (MANIFEST_ERROR, DENIED, MANIFEST_ERROR, "peer"),
+        (SILENT, FOUND, SILENT, "peer"),
+        (THROTTLED, FOUND, THROTTLED, "peer"),
+        (MANIFEST_ERROR, FOUND, BLOCKED, "registry"),
+        (MANIFEST_ERROR, NOT_FOUND, MANIFEST_ERROR, "registry"),
+        (NOT_FOUND, FOUND, MANIFEST_ERROR, "registry"),
+        (BLOCKED_HEAD, FOUND, MANIFEST_ERROR, "registry"),
+    ],
+)
+async def test_the_name_stands_in_for_a_head_that_fails_but_is_not_refused(
+    start, by_digest, by_tag, download, sender
+):
+    node = start(by_tag, download, can_redirect=False)
+    node.by_name[MANIFEST] = by_digest
+
+    assert [await node.pull(), await node.retry()] == ["registry", sender]
 
 
 async def test_one_refusal_among_server_errors_keeps_the_block(node):
