@@ -16,7 +16,7 @@ from simulation.rollouts import (
     ThinUplink,
     measuring_pulls,
 )
-from simulation.scenario import Image, Pull, Site, layers
+from simulation.scenario import Cache, Image, Pull, Registry, RegistryFault, Site, layers
 
 RARE_ROLLOUTS = {6: BusyHerd, 10: SlowHolder, 12: FarHerd, 14: ThinUplink, 16: SlowLeaseHolder}
 """By the seed's remainder after division by 20."""
@@ -25,12 +25,14 @@ SITES_CHANCE = 0.25
 FAR_CHANCE = 1 / 3
 TINY_LAYERS_CHANCE = 1 / 3
 BLOCKED_CHANCE = 1 / 3
+MANIFEST_TROUBLE_CHANCE = 1 / 3
 
 
 def draw(seed, sites_chance=SITES_CHANCE, far_chance=FAR_CHANCE):
     """An even seed is two rollouts, and an odd one is a series of mishaps. Sites change nothing else."""
     if seed % 2:
         scenario = BlockedImage(f"blocked {seed}").add_to(Mishaps(seed).scenario())
+        scenario = ManifestTrouble(f"manifests {seed}").add_to(scenario)
     else:
         rollout = RARE_ROLLOUTS.get(seed % 20, Rollout)(seed)
         scenario = NextImage(f"next {seed}").add_to(rollout.scenario())
@@ -60,6 +62,53 @@ class BlockedImage(Dice):
         pulls = [Pull(at + delay, node, image.name, has_login=True, retries=1) for delay in delays]
         events = sorted([*scenario.events, *pulls], key=lambda event: event.at)
         return replace(scenario, images=(*scenario.images, image), events=tuple(events))
+
+
+class ManifestTrouble(Dice):
+    """Adds a registry that resolves names as usual, but makes it hard to download their manifests."""
+
+    HOST = "manifests.test"
+
+    def add_to(self, scenario):
+        if not self._chance(MANIFEST_TROUBLE_CHANCE):
+            return scenario
+        kind = self._pick(self._lost_storage, self._one_at_a_time, self._lost_login, self._popular_cache)
+        others = range(1, min(4, len(scenario.nodes)))
+        registry, images, events = kind(self._pick(*scenario.events).at, others)
+        return replace(
+            scenario,
+            registries=(*scenario.registries, registry),
+            images=(*scenario.images, *images),
+            events=tuple(sorted([*scenario.events, *events], key=lambda event: event.at)),
+        )
+
+    def _image(self, name, **more):
+        return Image(name, layers(name, 2000), has_index=self._chance(0.7), **more)
+
+    def _lost_storage(self, at, others):
+        """Node 0 pulls an image before the fault. Another repository may have the same digest."""
+        image = self._image(f"{self.HOST}/shop/app:v1")
+        images = [image, replace(image, name=f"{self.HOST}/staging/app:v1", copy_of=image.name)]
+        images, node = images[: self._pick(1, 2)], self._pick(*others)
+        fault = RegistryFault(at + 8, self._pick(502, 503), requests="digests", registry=self.HOST)
+        pulls = [Pull(at, 0, one.name) for one in images] + [Pull(at + 9, node, one.name) for one in images]
+        return Registry(self.HOST, has_logins=self._chance(0.5)), images, [fault, *pulls]
+
+    def _one_at_a_time(self, at, others):
+        image = self._image(f"{self.HOST}/app:v1")
+        registry = Registry(self.HOST, has_logins=self._chance(0.5), manifest_turn=self._pick(0.1, 0.5))
+        return registry, [image], [Pull(at, node, image.name) for node in (0, *others)]
+
+    def _lost_login(self, at, others):
+        image = self._image(f"{self.HOST}/app:v1", is_private=True, held_by=(0,), blocked_with=412)
+        node, delays = self._pick(*others), self._pick([0], [0, 0.1], [0, 0.2, 0.3])
+        pulls = [Pull(at + delay, node, image.name, has_login=not delay, retries=1) for delay in delays]
+        return Registry(self.HOST, has_logins=True, ignores_redirected_logins=True), [image], pulls
+
+    def _popular_cache(self, at, others):
+        images = [self._image(f"docker.io/{project}/app:v1", held_by=(0,)) for project in ("library", "team")]
+        pulls = [Pull(at + self._pick(0, 1), node, one.name) for node in others for one in images]
+        return Registry("docker.io", has_logins=True, cache=Cache("popular")), images, pulls
 
 
 class TinyLayers(Dice):

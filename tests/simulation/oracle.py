@@ -280,7 +280,8 @@ class _Judge:
         # A silent registry sends no error either, whatever else is wrong with it.
         is_silent = any(one.kind == "silent" and overlap(one, pull.at, end) for one in self._registry_faults)
         for fault in self._registry_faults:
-            is_plain = fault.node is None and fault.requests == "all" and fault.kind not in {"late", 429}
+            is_general = fault.node is None and fault.requests in {"all", "digests"}
+            is_plain = is_general and fault.kind not in {"late", 429}
             lasts = fault.at <= pull.at and end <= fault.at + fault.duration
             if is_plain and lasts and self._policy != "registry" and self._is_held(fault.at):
                 for one in self._attempts:

@@ -352,8 +352,10 @@ class _Pull:
                 self._release(source, connection)
             status, is_repeated = response.status, statuses[-1:] == [response.status]
             statuses.append(status)
-            if status == 401 and source == self._hosts[-1] and not is_repeated:
-                await self._log_in(response.headers.get("www-authenticate", ""))
+            challenge = response.headers.get("www-authenticate", "")
+            is_final = len(statuses) >= attempts or (is_repeated and "error=" in challenge)
+            if status == 401 and source == self._hosts[-1] and not is_final:
+                await self._log_in(challenge)
             elif status == 401:
                 raise PullError("pull access denied")
             elif len(statuses) >= attempts or not (

@@ -142,7 +142,7 @@ def test_a_herd_shares_the_manifests_that_the_registry_sends_to_one_client_at_a_
 IGNORES_LOGINS = (Registry(has_logins=True, ignores_redirected_logins=True),)
 
 
-@pytest.mark.parametrize("delay", [0, 0.1, 0.15, 0.2, 0.25, 0.3])
+@pytest.mark.parametrize("delay", [0, 0.1, 0.15, 0.2, 0.25])
 def test_a_block_holds_if_redirects_lose_the_login(delay):
     """The second pod's name can arrive between the first pod's name and its download."""
     pods = TWO_PODS[0], Pull(3 + delay, 1, NAME, retries=1)

@@ -30,6 +30,7 @@ STORIES, QUICK_STORIES = 8, 4
 OUTAGE_STORIES, QUICK_OUTAGE_STORIES = 3, 2
 
 BLOCKED_CHANCE = 0.4
+LOST_STORAGE_CHANCE = 0.3
 """The share of the stories that end with a registry that refuses only the download of a manifest."""
 
 PLATFORMS = ("aks", "eks", "k0s", "k3s", "kubeadm", "microk8s", "rke2", "talos", "unit", "unit-k3s")
@@ -192,6 +193,8 @@ class _Dice:
             hosts = ["registry"] if story.cache == "none" else ["registry", "cache"]
             faults = tuple(Fault(status, "platform", host) for host in hosts)
             yield Pull(faults=faults, is_retried=not self._is_quick)
+        if not self._is_quick and self._block_rng.random() < LOST_STORAGE_CHANCE:
+            yield Pull(faults=(Fault(self._block_rng.choice((502, 503)), "digests"),), is_retried=True)
 
     def _change(self, story):
         if (what := self._pick(_CHANGES)) != "a host moves":

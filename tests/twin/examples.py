@@ -45,6 +45,17 @@ blocked_images = Scenario(
     )
 )
 
+lost_storage = Scenario(
+    tuple(
+        Story(_failing(Fault(status, "digests"), is_retried=True), has_index=True, access=access)
+        for status, access in [(502, "public"), (503, "open")]
+    )
+)
+
+cache_before_docker_hub = Scenario(
+    (Story((Pull(), Pull()), name="Docker Hub", hosts_file="server", cache="empty", access="private"),)
+)
+
 _BAD_LAYERS = (
     Story(_failing(Fault("slow", "layers", delay=1.0), Fault(404, "last layer")), layers=10, is_held=False),
     Story(_failing(Fault(404, "layers", delay=2.0)), layers=15, is_held=False),

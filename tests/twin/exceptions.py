@@ -195,7 +195,9 @@ def _counted_pull(attempt, difference):
 def _may_test_download(attempt):
     """Whether an earlier pull of the story may have failed at the download of a held manifest."""
     pulls = [step for step in attempt.story.steps if isinstance(step, Pull)]
-    has_fault = any(fault.step in {"manifest", "platform"} for pull in pulls for fault in pull.faults)
+    has_fault = any(
+        fault.step in {"manifest", "platform", "digests"} for pull in pulls for fault in pull.faults
+    )
     return has_fault and attempt.situation.at_peer and attempt.mirrored.is_resolved
 
 

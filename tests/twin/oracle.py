@@ -155,6 +155,16 @@ def _counted_pulls(attempt):
         is_sent = (one.method, one.status) == ("GET", 200) and "/manifests/" in one.path and not one.met_fault
         if is_sent and one.role == "registry" and one.sender != "pull":
             yield Difference("counted pull", f"a {one.sender} has downloaded a manifest")
+        if is_sent and (one.role, one.step) == ("registry", "manifest") and _spares_docker_hub(attempt):
+            yield Difference("counted by Docker Hub", "a peer has the manifest")
+
+
+def _spares_docker_hub(attempt):
+    """Whether a peer must send the manifests, because no cache before Docker Hub may have them."""
+    story, situation = attempt.story, attempt.situation
+    is_held = situation.mirror == "up" and situation.at_peer == situation.current
+    is_clear = not (attempt.pull.faults or attempt.are_probes_blocked or attempt.are_probes_inconclusive)
+    return story.name == "Docker Hub" and story.cache in {"none", "empty"} and is_held and is_clear
 
 
 def _downloads_at_once(attempt):
@@ -196,7 +206,16 @@ def cover_promised_by(attempt):
     is_held = wanted and wanted in {situation.at_peer, situation.on_node}
     if situation.mirror != "up" or not is_held or not is_visible:
         return None
-    if len(attempt.pull.faults) != 1 or not faults or attempt.plain.is_resolved:
+    if len(attempt.pull.faults) != 1 or not faults:
+        return None
+    if faults[0].step == "digests":
+        is_plain = story.access in {"open", "public"} and story.cache == "none" and not story.has_headers
+        return (
+            1
+            if is_plain and attempt.mirrored.is_resolved and situation.at_peer == situation.current
+            else None
+        )
+    if attempt.plain.is_resolved:
         return None
     if "failed to update image store" in attempt.mirrored.error:
         return None  # An attempt that had no cover has left a web page under the name.

@@ -218,6 +218,8 @@ class Registry:
             steps.add("authorized")
         if self._downloads_platform(request):
             steps.add("platform")
+        if "/manifests/sha256:" in request.path:
+            steps.add("digests")
         trouble = self._troubles.get(request.node, _Trouble())
         for fault in trouble.faults:
             if fault.host != host or fault.response in NETWORK_FAULTS or fault.step not in steps:

@@ -33,8 +33,9 @@ class Fault(_Terse):
 
     step: str = "all"
     """"all", "check" (`/v2/`), "token", "name" (its resolution), "authorized" (the same, after the
-    challenge), any "manifest" download, that of the "platform" manifest, "blobs", or only some blobs:
-    all "layers", the first "layer" or the "last layer". No layer is requested before the config."""
+    challenge), any "manifest" download, that of the "platform" manifest, all requests for manifests by their
+    "digests", "blobs", or only some blobs: all "layers", the first "layer" or the "last layer". No layer is
+    requested before the config."""
 
     host: str = "registry"
     """"registry", which includes its token service and its CDN, or "cache"."""

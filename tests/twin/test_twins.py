@@ -12,10 +12,12 @@ from twin.verdict import describe, judge
 
 LONG_EXAMPLES = (
     "blocked_images",
+    "cache_before_docker_hub",
     "distant_cache_before_a_wrong_default",
     "long_waits",
     "lookup_timeout_on_k3s",
     "lost_route",
+    "lost_storage",
     "moved_behind_a_failing_cache",
     "moved_behind_an_empty_cache",
     "moved_registry_returns",

@@ -115,3 +115,34 @@ def test_an_error_behind_the_login_is_covered_if_containerd_can_test_it(lab, fro
     assert pull(node, NAME, LOGIN).error
     back_off()
     assert pull(node, NAME, LOGIN).image_id == (image_id(IMAGE) if release >= (2, 3) else None)
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("status", [502, 503])
+def test_a_harbor_without_its_storage_is_covered_on_the_first_retry(lab, front, status):
+    harbor = Harbor()
+    front.rule = lambda request: harbor(request) or (status if "/manifests/sha256:" in request.path else None)
+    node = start(lab)
+
+    assert pull(node, NAME, LOGIN).error
+    back_off()
+    assert pull(node, NAME, LOGIN).image_id == image_id(IMAGE)
+
+
+def test_a_block_holds_if_a_redirect_loses_the_login(lab, front):
+    """containerd 1.x always sends the login, and its names are not redirected."""
+    harbor = Harbor("blocked", only=IMAGE.manifests[0].digest, is_private=True)
+
+    def ignore_redirected_logins(request):
+        is_from_2x = request.headers["User-Agent"].startswith("containerd/v2")
+        if is_from_2x and request.headers["Referer"]:
+            del request.headers["Authorization"]
+        return harbor(request)
+
+    front.rule = ignore_redirected_logins
+    node = start(lab)
+
+    assert pull(node, NAME, LOGIN).error
+    harbor.refusal = ""
+    assert pull(node, NAME, LOGIN).image_id == image_id(IMAGE)
+    assert lab.registry.blob_bytes() == 0

@@ -1,14 +1,15 @@
 """containerd downloads manifests from the registry with the pod's login, and layers from a peer."""
 
-from contextlib import closing
+import threading
+from contextlib import ExitStack, closing
 
 import pytest
 
 from e2e.logins.private_images import POLICY, WRONG, downloads, image_id, wait_grants
 from lab import images
 from lab.containerd import BOTH
-from lab.front import WEB_PAGE, Front
-from lab.kubelet import back_off, pull
+from lab.front import WEB_PAGE, Front, delay
+from lab.kubelet import back_off, outcome_of, pull, pulling
 from lab.tokens import LOGIN, TokenService
 from lab.warming import boot
 
@@ -87,3 +88,24 @@ def test_peers_send_a_manifest_that_the_registry_fails_to_send(lab, held, respon
         assert pull(b, name, LOGIN).image_id == image_id(image)
 
     assert {one.path.rpartition("/")[2] for one in refused} == {image.root.digest, image.manifests[0].digest}
+
+
+@pytest.mark.matrix
+def test_a_herd_shares_the_manifests_that_the_registry_sends_to_one_client_at_a_time(lab):
+    boot(lab)
+    name = lab.registry.push(image := images.index(10_502), "team/app", "v1")
+    lab.start_nodes()
+    turn = threading.Lock()
+
+    def one_at_a_time(request):
+        if not (request.is_manifest and request.method == "GET"):
+            return None
+        if not turn.acquire(blocking=False):
+            return 429
+        delay(0.5)(request)
+        turn.release()
+        return None
+
+    with closing(Front(lab.registry)) as front, front.intercepting(one_at_a_time), ExitStack() as stack:
+        pulls = [stack.enter_context(pulling(node, name)) for node in lab.nodes]
+        assert [outcome_of(one).image_id for one in pulls] == [image_id(image)] * len(pulls)

@@ -24,6 +24,7 @@ from spegel_gossip.probes.results import (
     NO_RESULT,
     PROBE_PATIENCE,
     PROBE_WAIT,
+    Contact,
     Opinion,
     ProbeKind,
 )
@@ -133,6 +134,9 @@ async def test_only_a_mirrored_image_under_the_policy_login_needs_a_login(start,
     [
         (DENIED, SILENT, "held", CHECK_PATIENCE),
         (DENIED, DROPPED, "new", BRIEF_WAIT),
+        (DENIED, SILENT, "new", 0),
+        (DENIED, changed(SILENT, contact=Contact.NONE), "new", CHECK_PATIENCE),  # behind a proxy
+        (BAD_CERTIFICATE, SILENT, "new", CHECK_PATIENCE),
         (ERROR, SILENT_TOKEN, "held", CHECK_PATIENCE),
         (DENIED, SILENT_TOKEN, "retry", PROBE_PATIENCE),
         (ERROR, SILENT_TOKEN, "import", PROBE_WAIT),
