@@ -15,7 +15,13 @@ from spegel_gossip.swarm.schedule import SLACK
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.download import HolderStream, PeerDownload
 from spegel_gossip.transfer.peers import Peers
-from spegel_gossip.transfer.requests import BlobRange, HolderFailedError, manifest_from, size_from
+from spegel_gossip.transfer.requests import (
+    BlobRange,
+    HolderFailedError,
+    manifest_from,
+    size_from,
+    verdict_from,
+)
 from spegel_gossip.transfer.search import HolderSearch
 from spegel_gossip.transfer.sources import Sources, first_response
 from spegel_gossip.transfer.suspects import BAN_TIMEOUT
@@ -81,9 +87,7 @@ class PeerBlobFetcher:
         self, digest: Digest, *, start: int, may_lease: bool, is_manifest: bool = False
     ) -> Sources:
         """Return the swarm's sources if the request can join it, or else a `HolderSearch`."""
-        # With a swarm, `reject` has already asked the banned senders to check their copies.
-        is_banned = self._peers.suspects.of(digest).values()
-        if is_banned and not (self._swarm and all(is_banned)):
+        if self._peers.suspects.to_check(digest):
             with trio.move_on_after(SLACK):
                 await self._have_copies_checked(digest)
         if self._swarm is not None and may_lease:
@@ -111,13 +115,12 @@ class PeerBlobFetcher:
 
         async def ask(peer: Peer) -> None:
             with suppress(HolderFailedError):
-                await size_from(
-                    digest, peers.client, peer, time_limit=peers.config.search_timeout, must_verify=True
-                )
-                peers.suspects.acquit(digest, peer.name)
+                time_limit = peers.config.search_timeout
+                verdict = await verdict_from(digest, peers.client, peer, time_limit=time_limit)
+                peers.suspects.record_verdict(digest, peer.name, verdict)
 
         async with trio.open_nursery() as nursery:
-            for peer in filter(None, map(peers.router.peer, peers.suspects.of(digest))):
+            for peer in filter(None, map(peers.router.peer, peers.suspects.to_check(digest))):
                 nursery.start_soon(ask, peer)
 
     def findings(self) -> Iterator[Finding]:

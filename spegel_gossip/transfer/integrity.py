@@ -29,7 +29,7 @@ class CopyChecker:
         self._checking = trio.Lock()
         self._verdicts: BoundedTable[Digest, tuple[float, bool]] = BoundedTable(MAX_VERDICTS)
 
-    async def may_send(self, digest: Digest, source: BlobReader, *, is_suspected: bool) -> bool:
+    async def may_send(self, digest: Digest, source: BlobReader, *, is_suspected: bool = False) -> bool:
         """Return whether a copy may be sent. Once a reader suspects it, it must first pass a check."""
         until, is_intact = self._verdicts.get(digest, (0.0, True))
         if trio.current_time() < until or (is_intact and not is_suspected):

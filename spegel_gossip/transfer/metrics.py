@@ -72,8 +72,8 @@ HELD = Gauge(
 
 BANS = Counter(
     "spegel_gossip_transfer_bans",
-    "Times that a peer sent all or part of a blob that proved corrupt. If one peer sent the whole blob, "
-    "this node does not download the blob from that peer for 10 minutes.",
+    "Times that a peer sent all or part of a blob that proved corrupt. If the peer is at fault, this node "
+    "does not download the blob from it for 10 minutes.",
 )
 
 RECEIVED_BYTES = BYTES.labels("received", "peer")

@@ -20,9 +20,13 @@ from spegel_gossip.net.wire.response import PeerRefusedError, PeerResponse, Peer
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidRangeError
 from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES
+from spegel_gossip.transfer.suspects import CopyVerdict
 
 VERIFY_HEADER = "Spegel-Gossip-Verify"
 """Asks a holder to check its copy against the digest first, and to respond with 404 if it is corrupt."""
+
+RELAYED_HEADER = "Spegel-Gossip-Relayed"
+"""Marks the response to such a request from a peer that only relayed a download. See `CopyVerdict`."""
 
 BUSY_HEADER = "Spegel-Gossip-Busy"
 """Marks a 503 response from a peer that has reached its limit of concurrent uploads."""
@@ -161,18 +165,32 @@ async def open_blob(client: PeerClient, peer: Peer, wanted: BlobRange, *, time_l
     return opened
 
 
-async def size_from(
-    digest: Digest, client: PeerClient, peer: Peer, *, time_limit: float, must_verify: bool = False
-) -> int:
+async def size_from(digest: Digest, client: PeerClient, peer: Peer, *, time_limit: float) -> int:
     """Return the size of a peer's copy of a blob.
 
     Raises:
         HolderFailedError: the peer does not have the blob, or has found its copy corrupt.
     """
-    path, headers = f"{BLOBS_PATH}{digest}", {VERIFY_HEADER: "1"} if must_verify else {}
-    response = await send_request(client, peer, "HEAD", path, headers=headers, time_limit=time_limit)
+    path = f"{BLOBS_PATH}{digest}"
+    response = await send_request(client, peer, "HEAD", path, headers={}, time_limit=time_limit)
     response.close(drained=True)
     return response.content_length
+
+
+async def verdict_from(digest: Digest, client: PeerClient, peer: Peer, *, time_limit: float) -> CopyVerdict:
+    """Have a peer check its copy of a blob.
+
+    Raises:
+        HolderFailedError: the peer gives no verdict.
+    """
+    path, headers = f"{BLOBS_PATH}{digest}", {VERIFY_HEADER: "1"}
+    response = await send_request(
+        client, peer, "HEAD", path, headers=headers, time_limit=time_limit, expected=(200, 404)
+    )
+    response.close(drained=True)
+    if RELAYED_HEADER.lower() in response.headers:
+        return CopyVerdict.RELAYED
+    return CopyVerdict.INTACT if response.status == 200 else CopyVerdict.CORRUPT
 
 
 async def manifest_from(digest: Digest, client: PeerClient, peer: Peer, *, time_limit: float) -> bytes:
@@ -232,8 +250,9 @@ async def send_request(
     headers: Mapping[str, str],
     time_limit: float,
     streamed_bytes: float = 0,
+    expected: tuple[int, ...] = (200, 206),
 ) -> PeerResponse:
-    """Send a GET or HEAD request, and return a 200 or 206 response once its headers have arrived.
+    """Send a GET or HEAD request, and return a response with an `expected` status once its headers arrive.
 
     `time_limit` is the timeout in seconds for connecting and receiving the headers.
 
@@ -244,7 +263,7 @@ async def send_request(
     try:
         with trio.move_on_after(time_limit):
             response = await client.open(peer, method, path, headers=headers, streamed_bytes=streamed_bytes)
-            if response.status in {200, 206}:
+            if response.status in expected:
                 return response
             response.close(drained=len(response.head) == response.content_length)
             raise _refusal(response, headers)

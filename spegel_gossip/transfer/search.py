@@ -56,6 +56,6 @@ class HolderSearch(Sources):
                 raise
             return []
         self.size = self.size or found.size
-        for name in self._peers.suspects.of(self._digest).keys() & {peer.name for peer in found.holders}:
+        for name in {peer.name for peer in found.holders}.intersection(self._peers.suspects.of(self._digest)):
             self._attempts[name] = f"{name}: the peer may have sent corrupt data for this blob"
         return [peer for peer in found.holders if peer.name not in self._attempts]

@@ -40,6 +40,7 @@ from spegel_gossip.transfer.requests import (
     BUSY_HEADER,
     MANIFESTS_PATH,
     PIECES_PATH,
+    RELAYED_HEADER,
     VERIFY_HEADER,
 )
 from spegel_gossip.transfer.swarm import Swarm
@@ -102,10 +103,30 @@ class TransferServer:
 
     async def _serve(self, path: str, request: PeerRequest, exchange: PeerExchange) -> None:
         try:
-            await self._upload(path, self._check(path, request), request, exchange)
+            digest = self._check(path, request)
+            if VERIFY_HEADER.lower() in request.headers:
+                await self._give_verdict(digest, exchange)
+            else:
+                await self._upload(path, digest, request, exchange)
         except _RefusedError as exc:
             metrics.UPLOADS.labels(exc.outcome).inc()
             await exchange.respond(exc.status, headers=exc.headers)
+
+    async def _give_verdict(self, digest: Digest, exchange: PeerExchange) -> None:
+        """Check this node's copy for a reader that has received the blob corrupt."""
+        relayed = {RELAYED_HEADER: "1"}
+        try:
+            source = await self._open(digest, may_be_partial=False)
+        except _RefusedError as exc:
+            raise _RefusedError(exc.status, exc.outcome, relayed) from exc
+        try:
+            if not await self._checker.may_send(digest, source, is_suspected=True):
+                raise _RefusedError(404, "miss")
+        finally:
+            await source.aclose()
+        was_corrupt = self._swarm is not None and self._swarm.peers.suspects.was_corrupt(digest)
+        await exchange.respond(200, headers=relayed if was_corrupt else NO_HEADERS)
+        metrics.UPLOADS.labels("head").inc()
 
     async def _upload(self, path: str, digest: Digest, request: PeerRequest, exchange: PeerExchange) -> None:
         self._active.add(request, 1)
@@ -114,10 +135,7 @@ class TransferServer:
             copy = self._open_copy(digest) if path == PIECES_PATH and _is_background(request) else None
             source = copy or await self._open(digest, may_be_partial=path == PIECES_PATH)
             try:
-                is_suspected = VERIFY_HEADER.lower() in request.headers
-                if is_committed(source) and not await self._checker.may_send(
-                    digest, source, is_suspected=is_suspected
-                ):
+                if is_committed(source) and not await self._checker.may_send(digest, source):
                     raise _RefusedError(404, "miss")
                 if self._swarm is not None and path == PIECES_PATH:
                     engine = self._swarm.engine if copy is None else self._swarm.engine.follower

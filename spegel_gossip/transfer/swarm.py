@@ -31,7 +31,7 @@ from spegel_gossip.swarm.contention import CpuDelay
 from spegel_gossip.swarm.node import SwarmNode
 from spegel_gossip.swarm.pulls import BlobProbe
 from spegel_gossip.swarm.reading import Reading
-from spegel_gossip.swarm.state import Fetch, Upstream
+from spegel_gossip.swarm.state import Ending, Fetch, Upstream
 from spegel_gossip.transfer import metrics
 from spegel_gossip.transfer.following import Following
 from spegel_gossip.transfer.peers import Peers
@@ -167,6 +167,8 @@ class Swarm:
 
     def end(self, fetch: Fetch, engine: Reading) -> None:
         del self._readers[fetch]
+        if fetch.ending is Ending.REGISTRY:
+            self.peers.suspects.record_registry(fetch.digest)
         engine.end(fetch, trio.current_time())
         if fetch.digest in self._store.blobs():  # the commit was reported before the response ended
             self.engine.ingest_ended(fetch.digest, trio.current_time(), is_done=True)

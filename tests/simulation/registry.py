@@ -167,6 +167,9 @@ class RegistryModel:
         else:
             response = self._content(request, *match.groups())
         response = next((Response(fault.kind) for fault in faults if isinstance(fault.kind, int)), response)
+        if response.body and any(fault.kind == "spoils" for fault in faults):
+            spoiled = bytes(response.body[:-1]) + bytes([response.body[-1] ^ 1])
+            response = Response(response.status, response.headers, spoiled)
         if {"manifests", "downloads"} <= kinds and response.status < 300:
             if not await self._take_manifest_turn():
                 return Response(429)

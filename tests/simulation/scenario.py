@@ -299,11 +299,11 @@ class RegistryFault(_Value):
     """A registry responds with the status `kind`, responds `delay` late, or fails in a named way.
 
     A silent registry accepts requests, and responds when the fault ends. One that hangs also stops the
-    responses that it has begun.
+    responses that it has begun. One that spoils changes the last byte of each response.
     """
 
     at: float
-    kind: int | Literal["late", "silent", "hangs", "refuses", "unreachable", "no such host"]
+    kind: int | Literal["late", "silent", "hangs", "spoils", "refuses", "unreachable", "no such host"]
     duration: float = inf
     requests: Literal["all", "blobs", "manifests", "downloads", "digests", "anonymous"] = "all"
     """`downloads` are all `GET`s of content, and `digests` all requests for a manifest by its digest."""

@@ -4,7 +4,7 @@ import pytest
 
 from simulation import late_pulls
 from simulation.oracle import judge
-from simulation.scenario import MB, Corrupt, Image, Node, NodeFault, Pull, Scenario, layers
+from simulation.scenario import MB, Corrupt, Image, Node, NodeFault, Pull, RegistryFault, Scenario, layers
 from simulation.verdict import EXCEPTED
 from spegel_gossip.probes.sample import SAMPLE_BYTES
 from spegel_gossip.swarm.schedule import SLACK
@@ -44,6 +44,23 @@ def test_a_corrupt_copy_fails_one_pull(holders):
     attempts = [one for attempts in verdict.mirrored.pulls.values() for one in attempts]
     assert sum(one.digest is None for one in attempts) <= 1
     assert sum(one.digest is not None for one in attempts) == 4
+
+
+def test_a_spoiled_download_from_the_registry_costs_one_more_copy():
+    image = Image("registry.test/app:v1", layers("app", 10 * MB))
+    events = RegistryFault(0, "spoils", 3, layer=image.layers[0]), *(Pull(1, n, image.name) for n in range(3))
+    verdict = judge(Scenario((Node(),) * 3, (image,), events))
+    assert [len(attempts) for attempts in verdict.mirrored.pulls.values()] == [2, 2, 2]
+    assert verdict.mirrored.fetched[image.layers[0]] == 2 * image.size
+
+
+def test_a_node_whose_route_spoils_every_download_fails_its_readers_at_most_twice():
+    image = Image("registry.test/app:v1", layers("app", 10 * MB))
+    pulls = Pull(1, 0, image.name, retries=3), Pull(1.05, 1, image.name, retries=3)
+    events = RegistryFault(0, "spoils", node=0, layer=image.layers[0]), *pulls
+    attempts = judge(Scenario((Node(),) * 2, (image,), events)).mirrored.pulls[2]
+    assert attempts[-1].digest
+    assert 1 < len(attempts) <= 3
 
 
 @pytest.mark.parametrize("lost", [0, 1])

@@ -64,4 +64,5 @@ def test_enum_members_keep_their_numbers(enum, released):
 def test_blob_transfer_headers_keep_their_names():
     assert requests.BACKGROUND_HEADER == "Spegel-Gossip-Background"
     assert requests.VERIFY_HEADER == "Spegel-Gossip-Verify"
+    assert requests.RELAYED_HEADER == "Spegel-Gossip-Relayed"
     assert requests.BUSY_HEADER == "Spegel-Gossip-Busy"

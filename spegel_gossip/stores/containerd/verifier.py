@@ -195,7 +195,7 @@ class IngestVerifier:
         if watched.is_valid is False:
             metrics.WRONG_BLOBS.inc()
             log.warning(
-                "downloaded blob does not match its digest; the peers that sent it are banned for this blob",
+                "a downloaded blob does not match its digest, so the next pull must download it again",
                 digest=str(watched.digest),
             )
             self._on_wrong_blob(watched.digest)

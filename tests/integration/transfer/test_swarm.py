@@ -173,6 +173,50 @@ async def test_a_corrupt_copy_costs_the_cluster_one_pull(nodes, running, blob, i
     assert first.swarm.peers.suspects.names() == {"bad"}
 
 
+async def relay_uncommitted(relay, readers, data):
+    """Let a lease holder pass on a spoiled download, which it neither commits nor discards yet."""
+    ingest = relay.store.begin_ingest(Digest.of(data), total=len(data))
+    with pytest.raises(FetchLeasedError):
+        await relay.fetcher.open(Digest.of(data))
+    ingest.write(data[::-1])
+    for reader in readers:
+        assert await reader.pull(data) == data[::-1]
+    return ingest
+
+
+def blamed_by(member):
+    return member.swarm.peers.suspects.names()
+
+
+async def test_a_spoiled_download_from_the_registry_costs_one_more_copy_and_no_blame(nodes, running, blob):
+    members = relay, *readers = await join(nodes, running, "a", "b", "c")
+    data = blob(SIZE)
+    ingest = await relay_uncommitted(relay, readers, data)
+    relay.fetcher.reject(Digest.of(data))
+    ingest.abort()
+    await until_true(lambda: not any(map(blamed_by, members)))
+
+    for member in members:
+        await pull_all([member], data)
+
+    assert sum(member.from_registry for member in members) == SIZE
+    assert not any(map(blamed_by, members))
+
+
+async def test_a_node_that_stores_the_corrupt_blob_that_it_relayed_is_named(nodes, running, blob):
+    relay, reader = await join(nodes, running, "relay", "reader")
+    data = blob(SIZE)
+    ingest = await relay_uncommitted(relay, [reader], data)
+    await until_true(lambda: not blamed_by(reader))
+    ingest.abort()
+    await hold([relay, reader], [relay], data)
+    relay.store.corrupt(Digest.of(data))
+
+    await pull_all([reader], data)
+
+    assert blamed_by(reader) == {"relay"}
+
+
 async def test_a_copy_of_another_size_is_not_a_source(nodes, running, blob, in_pieces):
     members = good, short, reader = await join(nodes, running, "good", "short", "reader")
     await hold(members, [good, short], blob(SIZE))
