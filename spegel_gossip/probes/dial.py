@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import socket
 import ssl
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -31,6 +32,11 @@ NEXT_ADDRESS_AFTER: Final = 0.25
 """Seconds after which the next address of a host is tried in parallel (Happy Eyeballs)."""
 
 MAX_ADDRESSES: Final = 16
+
+_LABEL: Final = r"[\w\x80-\U0010ffff-]{1,63}"
+_ADDRESS: Final = re.compile(
+    rf"https?://(?:\[[^\]/]+\]|{_LABEL}(?:\.{_LABEL})*\.?)(?::0*(?P<port>[0-9]{{0,5}}))?(?:/|\Z)"
+)
 
 _CA_BUNDLES: Final = (
     "etc/ssl/certs/ca-certificates.crt",
@@ -80,6 +86,12 @@ class RuntimeView:
         return _tls_context(
             (system, *_read_all(endpoint.ca_files)), self.environment.get("SSL_CERT_DIR"), client
         )
+
+
+def is_valid_address(url: str) -> bool:
+    """Return whether any client could connect to a URL. containerd also accepts and tries `https://*`."""
+    found = _ADDRESS.match(url)
+    return found is not None and int(found["port"] or 0) <= 65535
 
 
 class SlowLookupError(Exception):

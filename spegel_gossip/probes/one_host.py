@@ -34,7 +34,7 @@ from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, parse_manifest_untrus
 from spegel_gossip.oci.media_type import MANIFESTS
 from spegel_gossip.oci.platforms import choose, platform_of_machine
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.probes.dial import Dialer, RuntimeView, SlowLookupError
+from spegel_gossip.probes.dial import Dialer, RuntimeView, SlowLookupError, is_valid_address
 from spegel_gossip.probes.results import (
     CHECK_PATIENCE,
     PROBE_PATIENCE,
@@ -91,6 +91,9 @@ async def probe_host(
     repeats: ProbeResult | None = None,
 ) -> ProbeResult:
     """Probe one endpoint, with the schemes that containerd would try, in its order."""
+    if not is_valid_address(endpoint.url):  # The C library would take `*` for localhost.
+        detail = f"{host_of(endpoint.url) or 'a host'}: invalid address in hosts.toml"
+        return ProbeResult(ProbeOutcome.FAILED, detail, endpoint=endpoint)
     repository = name.repository if kind.is_check else endpoint.repository_for(name.repository)
     if repository is None:
         detail = f"{host_of(endpoint.url)}: cannot tell how containerd rewrites {name.repository}"

@@ -105,9 +105,12 @@ class PullPath:
         return result if knows_hosts else replace(result, has_unknown_hosts=True)
 
     def view(self, registry: str) -> RuntimeView:
+        """Raises `ValueError` if the registry's hosts.toml is unreadable, so that no other host is probed."""
+        if (hosts := self.hosts(registry)).unreadable:
+            raise ValueError(hosts.unreadable)
         environment = environment_of(self.containerd_address)
         return RuntimeView(
-            self.hosts(registry).endpoints,
+            hosts.endpoints,
             os.environ if environment is None else environment,
             NODE_ROOT if is_in_pod() else OWN_ROOT,
         )

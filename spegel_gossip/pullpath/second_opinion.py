@@ -16,7 +16,8 @@ What containerd gets from the host decides whether the host counts as down:
 - Anything else: the outage is not confirmed.
 
 A test pull is impossible if containerd has no CRI. It is needless if the mirror runs outside a pod and can
-read containerd's environment. In both cases, one more probe replaces the test pull.
+read containerd's environment, or if the host's address can never work, like `server = "*"`. In these cases,
+one more probe replaces the test pull.
 
 A test pull can miss that a host has moved in these cases:
 
@@ -44,6 +45,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.probes.all_hosts import RegistryProber
+from spegel_gossip.probes.dial import is_valid_address
 from spegel_gossip.probes.login import NO_LOGIN, LoginIdentity
 from spegel_gossip.probes.one_host import host_of
 from spegel_gossip.probes.results import (
@@ -116,7 +118,9 @@ class ContainerdOpinion:
 
     async def ask(self, name: Reference, failure: ProbeResult) -> Opinion | None:
         endpoint = failure.endpoint
-        if endpoint is None or not await run_in_thread(self._path.is_network_hidden, abandon_on_cancel=True):
+        if endpoint is None or not is_valid_address(endpoint.url):
+            return None
+        if not await run_in_thread(self._path.is_network_hidden, abandon_on_cancel=True):
             return None
         login = await self.own_login(name.registry) if failure.step.depends_on_login else _AS_GUEST
         host, may_redirect = await self._failed_host(name, endpoint, failure, login)

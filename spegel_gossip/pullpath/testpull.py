@@ -60,6 +60,8 @@ _OWN_ERROR: Final = f"{MESSAGE_SCHEME}:test"
 _HANDSHAKE: Final = re.compile(r"x509: |tls: |HTTP response to HTTPS client")
 _FAILED_REQUEST: Final = re.compile(r"failed to do request|failed to authorize")
 
+_INVALID_ADDRESS: Final = re.compile(r'unsupported protocol scheme "(?:http\w*)?"|no Host in request URL')
+
 _NO_CONNECTION: Final = re.compile(
     r'": (?:dial tcp|proxyconnect|Bad Gateway|Service Unavailable|Gateway Time|unknown status code)'
 )
@@ -250,6 +252,8 @@ class _Pull:
     def _is_about_another_host(self, error: str) -> bool:
         if self.route is Route.ALONE:
             return False
+        if _INVALID_ADDRESS.search(error):
+            return True
         others = (urlsplit(one.url) for one in self.host.others)
         # For a status, containerd 1.6 names the host but not the URL.
         return any(f"//{url.netloc}{url.path}/" in error or f"host {url.netloc} " in error for url in others)

@@ -53,6 +53,10 @@ class TextFileError(SpegelGossipError, ValueError):
     """A text file cannot be decoded, or is not acceptable TOML."""
 
 
+class TomlLimitError(TextFileError):
+    """A document may be valid TOML, but exceeds the limits of `parse_toml`."""
+
+
 def byte_order_mark(raw: bytes) -> tuple[bytes, str]:
     """Return a file's byte-order mark and encoding, or `(b"", "utf-8")` if the file has no mark."""
     return next((entry for entry in _MARKS if raw.startswith(entry[0])), (b"", "utf-8"))
@@ -125,12 +129,12 @@ def _check_limits(text: str, name: str) -> None:
         elif mark in {"]", "}"}:
             depth -= 1
         if depth > MAX_TOML_DEPTH or word.count(".") >= MAX_TOML_DEPTH:
-            raise TextFileError(
+            raise TomlLimitError(
                 f"{name} is nested more than {MAX_TOML_DEPTH} levels deep in line {line}",
                 remedy="reduce the nesting",
             )
         if len(word) > MAX_WORD:
-            raise TextFileError(
+            raise TomlLimitError(
                 f"{name} has an unquoted key or value of {len(word)} characters in line {line}",
                 remedy="shorten or quote it",
             )

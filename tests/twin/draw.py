@@ -90,6 +90,7 @@ class _Dice:
     def __init__(self, seed, is_quick):
         self._rng, self._is_quick = random.Random(seed), is_quick
         self._block_rng = random.Random(f"blocked {seed}")
+        self._style_rng = random.Random(f"style {seed}")
 
     def _chance(self, probability):
         return self._rng.random() < probability
@@ -137,6 +138,9 @@ class _Dice:
         # Without `server`, the containerd of k3s never contacts the registry. These containerds would.
         if "k3s" in setup.platform or setup.platform == "rke2":
             story = replace(story, hosts_file="k3s") if story.hosts_file == "Talos" else story
+        elif story.hosts_file == "server":
+            styles = ("server", "server", "unknown keys", "wildcard")
+            story = replace(story, hosts_file=self._style_rng.choice(styles))
         return self._with_steps(story)
 
     def _with_steps(self, story):

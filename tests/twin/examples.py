@@ -161,6 +161,14 @@ outages_with_more_hosts = Scenario(
     )
 )
 
+outages_with_odd_hosts_files = Scenario(
+    tuple(
+        Story(_failing(Fault(response)), hosts_file=hosts_file)
+        for response in (503, "refused")
+        for hosts_file in ("unknown keys", "wildcard")
+    )
+)
+
 moved_registries = Scenario(
     tuple(
         Story(

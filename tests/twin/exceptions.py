@@ -23,6 +23,9 @@ TESTS_OF_A_LOGIN = 2
 PROBES_IN_A_PROOF = RUN_LENGTH + 3
 """A run, a check, and the probes that learn whether the host fails too."""
 
+_WITH_SECOND_HOST = {"Talos", "kubespray", "MicroK8s", "wildcard"}
+"""The styles of hosts.toml that list two hosts even without a cache."""
+
 
 def _outage_cover(attempt, difference):
     situation, plain = attempt.situation, attempt.plain
@@ -135,7 +138,7 @@ def _first_response(attempt, difference):
 
 def _hidden_cause(attempt, difference):
     story = attempt.story
-    has_more_hosts = story.cache != "none" or story.hosts_file in {"Talos", "kubespray", "MicroK8s"}
+    has_more_hosts = story.cache != "none" or story.hosts_file in _WITH_SECOND_HOST
     # The mirror has waited for a check in vain, now or just before.
     is_name = "registry-error" in attempt.mirrored.error
     is_slow = is_name and ("timeout)" in attempt.mirrored.error or attempt.mirrored.seconds > 1)
@@ -186,7 +189,7 @@ def _later_host(attempt, difference):
 
 def _counted_pull(attempt, difference):
     story = attempt.story
-    has_more_hosts = story.cache != "none" or story.hosts_file in {"kubespray", "MicroK8s"}
+    has_more_hosts = story.cache != "none" or story.hosts_file in _WITH_SECOND_HOST - {"Talos"}
     is_test = "test" in difference.detail
     needs_get = story.quirk in {"no digest", "no HEAD"} or (is_test and has_more_hosts)
     return difference.kind == "counted pull" and (needs_get or _may_test_download(attempt))
@@ -208,7 +211,7 @@ def _cost_of_proof(tally, difference):
         one.pull.faults or one.are_probes_blocked or one.situation.ended_outage or one.retry
         for one in attempts
     )
-    hosts = 1 + (story.cache != "none") + (story.hosts_file in {"Talos", "kubespray", "MicroK8s"})
+    hosts = 1 + (story.cache != "none") + (story.hosts_file in _WITH_SECOND_HOST)
     # A failure that spares /v2/ and a token for no repository is proved for each repository.
     is_confined = any(one.repository or one.step in {"name", "authorized"} for one in tally.phase.faults)
     proofs = len({one.pod.repository for one in attempts}) if is_confined else 1

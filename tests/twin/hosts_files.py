@@ -47,6 +47,14 @@ def _gke(story, node, url, cache):
     return text + (_cache(story, cache, "'") or "[host]\n")
 
 
+def _unknown_keys(story, node, url, cache):
+    return _server(story, node, url, cache) + '[[rewrite]]\nregex = "^/v2/(.*)"\nreplacement = "/v2/x/$1"\n'
+
+
+def _wildcard(story, node, url, cache):
+    return f'server = "*"\n{_talos(story, node, url, cache)}'
+
+
 def _kubespray(_story, _node, _url, _cache):
     return f"{HUB_AS_HOST}{_PULLS}skip_verify = false\noverride_path = false\n"
 
@@ -57,6 +65,8 @@ STYLES = {
     "k3s": _k3s,
     "Talos": _talos,
     "GKE": _gke,
+    "unknown keys": _unknown_keys,
+    "wildcard": _wildcard,
     "kubespray": _kubespray,
     "MicroK8s": lambda *_: HUB_AS_HOST + _PULLS,
 }

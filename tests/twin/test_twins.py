@@ -68,6 +68,8 @@ def test_drawn_pulls_differ_only_by_listed_exceptions(version, seed):
     [
         *((NEWEST, name) for name in ("outages", "moved_registries", "mistakes", "schemes")),
         (NEWEST, "authorization_header"),
+        matrix(OLDEST, "outages_with_odd_hosts_files"),
+        (NEWEST, "outages_with_odd_hosts_files"),
         (NEWEST, "own_user_agent"),
         (NEWEST, "expired_secret"),
         (NEWEST, "wrong_own_login"),

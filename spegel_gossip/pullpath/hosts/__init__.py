@@ -12,6 +12,7 @@ watch      notices changes to them
 settling   leaves folders alone while another program is at work on them
 link       makes containerd 2.x read them without a restart
 checks     finds mistakes that make containerd bypass the mirror
+parsing    reads a file as containerd does
 endpoints  lists the servers that containerd contacts for a registry
 values     types of the settings
 """

@@ -7,12 +7,13 @@ empty, the files of all registries are checked.
 from __future__ import annotations
 
 import re
+from codecs import BOM_UTF8
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from spegel_gossip.errors import ConfigError, redact_url
+from spegel_gossip.errors import ConfigError, SpegelGossipError, redact_url
 from spegel_gossip.oci.reference import DOCKER_HUB
 from spegel_gossip.pullpath.hosts.disk import HOSTS_FILE, read_folders
 from spegel_gossip.pullpath.hosts.document import (
@@ -21,10 +22,11 @@ from spegel_gossip.pullpath.hosts.document import (
     is_created_by_mirror,
     mirror_url,
 )
-from spegel_gossip.pullpath.hosts.endpoints import parse_hosts_file, read_hosts
+from spegel_gossip.pullpath.hosts.endpoints import read_hosts
+from spegel_gossip.pullpath.hosts.parsing import UnreadableHostsError, parse_hosts_file
 from spegel_gossip.pullpath.hosts.plan import Folder, effective_folder
 from spegel_gossip.swim.address import Address
-from spegel_gossip.util.findings import Check, Finding, format_names
+from spegel_gossip.util.findings import Check, Finding, Level, format_names
 from spegel_gossip.util.node_files import NODE_ROOT
 from spegel_gossip.util.paths import is_dir
 from spegel_gossip.util.textfiles import parse_toml
@@ -33,17 +35,36 @@ BYPASSED: Final = "containerd is bypassing the mirror"
 
 
 def check_syntax(directories: Sequence[Path], mirror: Address, registry: str = "") -> Finding | None:
-    """Return a failed check if a hosts.toml that lists the mirror is invalid, or else None.
+    """Return the worst problem in the hosts.toml files that list the mirror, or None.
 
     containerd ignores an invalid file entirely, and therefore bypasses the mirror.
     """
-    for file, folder in (_effective_files(directories, registry) or {}).items():
-        if folder.content and f":{mirror.port}".encode() in folder.content.replace(b"\0", b""):
-            try:
-                parse_hosts_file(folder.content)
-            except UneditableFileError as exc:
-                error, remedy = _reason_and_remedy(file, exc)
-                return Check.HOSTS_READ.fail(f"{BYPASSED}: {error}", remedy, cause=BYPASSED)
+    problems = [
+        problem
+        for file, folder in (_effective_files(directories, registry) or {}).items()
+        if folder.content and f":{mirror.port}".encode() in folder.content.replace(b"\0", b"")
+        if (problem := _check_content(file, folder.content))
+    ]
+    return min(problems, key=lambda problem: problem.level is not Level.FAIL, default=None)
+
+
+def _check_content(file: Path, content: bytes) -> Finding | None:
+    is_readable = False
+    try:
+        parse_hosts_file(content)
+        is_readable = True
+        hosts_of(content)
+    except UnreadableHostsError as exc:
+        error, remedy = _reason_and_remedy(file, exc)
+        return Check.HOSTS_READ.warn(f"{error}, so its registries have no outage cover", remedy)
+    except UneditableFileError as exc:
+        error, remedy = _reason_and_remedy(file, exc)
+        if is_readable and not content.startswith(BOM_UTF8):
+            return Check.HOSTS_READ.warn(
+                f"{error}, so some releases of containerd ignore it and bypass the mirror",
+                "use TOML 1.0, in which an inline table is on one line and does not end with a comma",
+            )
+        return Check.HOSTS_READ.fail(f"{BYPASSED}: {error}", remedy, cause=BYPASSED)
     return None
 
 
@@ -123,7 +144,7 @@ def file_created_by_mirror(directories: Sequence[Path], registry: str) -> str:
     return ""
 
 
-def _reason_and_remedy(file: Path, error: UneditableFileError) -> tuple[str, str]:
+def _reason_and_remedy(file: Path, error: SpegelGossipError) -> tuple[str, str]:
     return f"{file} {error.explanation.summary.removeprefix('the file ')}", error.explanation.remedy
 
 

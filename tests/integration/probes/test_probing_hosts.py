@@ -456,3 +456,13 @@ async def test_a_later_host_that_says_nothing_useful_does_not_end_the_probe_of_a
     result = await RegistryProber(lambda _: view).probe(NAME, on_progress=on_progress)
 
     assert (result.outcome, result.contact) == (ProbeOutcome.FOUND, COMPLETED)
+
+
+@pytest.mark.parametrize("host", ["*:PORT", "*.registry.test", "127.0.0.1:99999", "a..test", ""])
+async def test_an_invalid_address_fails_without_a_connection(serve, host):
+    url, requests = await serve(response(200))
+
+    result = await probe(f"http://{host.replace('PORT', url.rpartition(':')[2])}")
+
+    assert (result.outcome, result.contact, requests) == (ProbeOutcome.FAILED, Contact.NONE, [])
+    assert result.detail.endswith("invalid address in hosts.toml")

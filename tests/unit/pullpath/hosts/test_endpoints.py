@@ -4,6 +4,7 @@ from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.pullpath.hosts.checks import check_other_hosts, check_syntax
 from spegel_gossip.pullpath.hosts.endpoints import hosts_from_mirrors, read_hosts
 from spegel_gossip.swim.address import Address
+from spegel_gossip.util.findings import Level
 
 MIRROR = Address("127.0.0.1", 5000)
 
@@ -130,7 +131,85 @@ def test_repositories_are_rewritten_as_on_k3s(tmp_path, rules, expected):
 OURS = '[host."http://127.0.0.1:5000"]\n'
 
 
-@pytest.mark.parametrize("line", ['skip_verify = "true"', "Override_Path = 1", 'capabilities = ["pul"]'])
+@pytest.mark.parametrize(
+    "rest",
+    [
+        '[[rewrite]]\nregex = "a"',
+        f'[[{OURS[1:-2]}.rewrite]]\nregex = "a"',
+        "rewrite = 1",
+        '[Host."ignored.test"]',
+    ],
+)
+def test_keys_that_containerd_does_not_know_are_ignored(tmp_path, rest):
+    found = endpoints_in(tmp_path, f'server = "other.test"\n{OURS}{rest}')
+
+    assert found == [RegistryEndpoint("https://other.test/v2")]
+    assert check_syntax([tmp_path], MIRROR) is None
+
+
+@pytest.mark.parametrize(
+    "header",
+    ['{ a = "1,}", }', '{\n  a = "1,}",  # why\n}', '{ a = "\\x31,}" }', '{ a = "1,}" }  # \x7f'],
+)
+def test_syntax_that_only_some_containerds_accept_is_read_with_a_warning(tmp_path, header):
+    (server,) = endpoints_in(tmp_path, f"header = {header}\n{OURS}")
+    finding = check_syntax([tmp_path], MIRROR)
+
+    assert server.headers == (("a", "1,}"),)
+    assert finding.level is Level.WARN
+    assert "some releases of containerd ignore it" in finding.summary
+
+
+def test_a_byte_order_mark_is_read_as_by_containerd_1(tmp_path):
+    assert endpoints_in(tmp_path, '\ufeffserver = "other.test"') == [
+        RegistryEndpoint("https://other.test/v2")
+    ]
+
+
+@pytest.mark.parametrize(
+    ("server", "url"),
+    [
+        ("other.test/a/../b//c/", "https://other.test/b/c/v2"),
+        ("other.test:99999", "https://other.test:99999/v2"),
+        ("https://", "https://registry.test/v2"),
+        ("http-cache.test", "https://registry.test/v2"),
+    ],
+)
+def test_urls_are_read_as_by_containerd(tmp_path, server, url):
+    assert endpoints_in(tmp_path, f'server = "{server}"\n{OURS}') == [RegistryEndpoint(url)]
+
+
+@pytest.mark.parametrize(
+    ("line", "place"),
+    [('server = "a\u2100.test"', "in server"), (f"a = {'[' * 20}{']' * 20}", "in line 1")],
+)
+def test_a_file_that_the_mirror_cannot_read_is_named_and_no_host_is_guessed(tmp_path, line, place):
+    assert endpoints_in(tmp_path, f"{line}\n{OURS}") == []
+    finding = check_syntax([tmp_path], MIRROR)
+
+    assert finding.level is Level.WARN
+    assert str(tmp_path / "_default" / "hosts.toml") in finding.summary
+    assert place in finding.summary
+
+
+def test_no_request_is_redirected_to_an_invalid_address(tmp_path):
+    endpoints_in(tmp_path, f'server = "*"\n{OURS}')
+
+    assert read_hosts([tmp_path], MIRROR, "registry.test").redirect_target(by_tag=True) is None
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        'skip_verify = "true"',
+        "Override_Path = 1",
+        'capabilities = ["pul"]',
+        "ca = [1]",
+        'client = [["a.cert"]]',
+        "header = { a = 1 }",
+        '[host."https://${CACHE}"]',
+    ],
+)
 def test_probes_ignore_the_files_that_doctor_calls_invalid(tmp_path, line):
     found = endpoints_in(tmp_path, f'{OURS}[host."cache.test"]\n{line}')
 

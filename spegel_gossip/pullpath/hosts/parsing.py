@@ -1,0 +1,157 @@
+"""Parses a `hosts.toml` as containerd does (see its `remotes/docker/config/hosts.go`).
+
+containerd ignores a key that it does not know, whatever its value. It ignores the whole file if a known key
+has an invalid value. Where releases differ, the file is read: a pull that it sends to the mirror shows that
+this release accepts it.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+from urllib.parse import urlsplit
+
+from spegel_gossip.errors import SpegelGossipError, redact_url
+from spegel_gossip.pullpath.hosts.document import UneditableFileError, hosts_of
+from spegel_gossip.util.textfiles import QUOTED, TextFileError, TomlLimitError, lowercase_keys, parse_toml
+
+_CAPABILITIES: Final = ("pull", "resolve", "push", "referrers")
+
+_TOKEN: Final = re.compile(rf"{QUOTED.pattern} | \w+ | .", QUOTED.flags)
+_ESCAPE: Final = re.compile(r"\\(?:(e)|x([0-9a-fA-F]{2})|.)", re.DOTALL)
+
+_AUTHORITY: Final = re.compile(r"[^:/?#]+://(?:[^/?#]*@)?([^/?#]*)")
+_GO_HOST: Final = re.compile(r"(?:\[[^\]]+\]|[^\x00-\x20\x7f\[\]\\^`{|}:]*)(?::[0-9]*)?")
+
+
+class UnreadableHostsError(SpegelGossipError, ValueError):
+    """The mirror cannot read a hosts.toml that containerd may accept."""
+
+
+def parse_hosts_file(content: bytes) -> dict[str, Any]:
+    """Parse a hosts.toml that any release of containerd accepts.
+
+    Raises:
+        UneditableFileError: the file is invalid, so containerd ignores all of it.
+        UnreadableHostsError: the file is beyond this parser.
+    """
+    document = _document(content)
+    root = lowercase_keys(document)
+    for name, table in [("the server", root), *document.get("host", {}).items()]:
+        url = root.get("server", "") if table is root else name
+        for mistake, remedy in _mistakes(url, table):
+            raise UneditableFileError(
+                f"the file has {mistake} for {redact_url(name)}, so containerd ignores the file",
+                remedy=remedy,
+            )
+        try:
+            urlsplit(api_url(url, override_path=False))
+        except ValueError as exc:
+            key = "server" if table is root else f"host.'{redact_url(name)}'"
+            raise UnreadableHostsError(
+                f"the file has a URL in {key} that the mirror cannot parse", remedy="write the URL in ASCII"
+            ) from exc
+    return document
+
+
+def api_url(url: str, *, override_path: bool) -> str:
+    """Return the root of the distribution API for a URL in hosts.toml, or "" if containerd finds no host."""
+    url = _with_scheme(url)
+    if (authority := _AUTHORITY.match(url)) is None or not authority[1]:
+        return ""
+    path = re.split(r"[?#]", url[authority.end() :])[0]
+    path = posixpath.normpath(f"/{path.lstrip('/')}").rstrip("/")
+    if not override_path and not path.endswith("/v2"):
+        path += "/v2"
+    return f"{url.partition(':')[0]}://{authority[1]}{path}"
+
+
+def _with_scheme(url: str) -> str:
+    """To containerd, a name such as `http-cache.example` is already a URL, which has no host."""
+    return url if url.startswith("http") else f"https://{url}"
+
+
+def _document(content: bytes) -> dict[str, Any]:
+    try:
+        document = parse_toml(_as_strict_toml(content.decode("utf-8-sig")))
+        if isinstance(document.get("host", {}), dict):
+            return document
+    except TomlLimitError as exc:
+        raise UnreadableHostsError(exc.explanation.summary, remedy=exc.explanation.remedy) from exc
+    except (TextFileError, UnicodeDecodeError):
+        pass
+    hosts_of(content)  # Its error has the line's number in the original text.
+    return parse_toml(content.decode())
+
+
+def _as_strict_toml(text: str) -> str:
+    """Return the text in TOML 1.0, which is all that Python reads.
+
+    containerd 2.4 reads TOML 1.1, in which an inline table may span lines and end with a comma, and a string
+    has two more escapes. containerd 1.6 also allows a lone carriage return, and any character in a comment.
+    """
+    parts: list[str] = []
+    brackets: list[str] = []
+    for found in _TOKEN.finditer(re.sub(r"\r\n?", "\n", text)):
+        part, is_inline = found[0], brackets[-1:] == ["{"]
+        if part.startswith("#") or (is_inline and part == "\n"):
+            continue
+        if part in {"[", "{"}:
+            brackets.append(part)
+        elif part in {"]", "}"} and brackets:
+            brackets.pop()
+        if part == "}":
+            while parts[-1:] in ([" "], ["\t"]):
+                parts.pop()
+            if parts[-1:] == [","]:
+                parts.pop()
+        parts.append(_ESCAPE.sub(_strict_escape, part) if part.startswith('"') else part)
+    return "".join(parts)
+
+
+def _strict_escape(escape: re.Match[str]) -> str:
+    code = "1b" if escape[1] else escape[2]
+    return f"\\u00{code}" if code else escape[0]
+
+
+def _is_strings(value: object) -> bool:
+    return isinstance(value, str) or (isinstance(value, list) and all(isinstance(one, str) for one in value))
+
+
+def _is_client(value: object) -> bool:
+    entries = value if isinstance(value, list) else [value]
+    return all(isinstance(one, str) or (_is_strings(one) and len(one) == 2) for one in entries)
+
+
+def _is_headers(value: object) -> bool:
+    return isinstance(value, dict) and all(map(_is_strings, value.values()))
+
+
+_SETTINGS: Final[dict[str, tuple[Callable[[object], bool], str]]] = {
+    "capabilities": (lambda value: isinstance(value, list), "a list"),
+    "ca": (_is_strings, "the path of a CA certificate, or a list of such paths"),
+    "client": (_is_client, "the path of a client certificate, or a list of client certificates"),
+    "skip_verify": (lambda value: isinstance(value, bool), "true or false"),
+    "override_path": (lambda value: isinstance(value, bool), "true or false"),
+    "header": (_is_headers, "a table of strings"),
+}
+
+
+def _mistakes(url: object, table: object) -> Iterator[tuple[str, str]]:
+    """Yield what makes a host invalid, each with its remedy. The caller must stop at the first."""
+    if not isinstance(url, str) or (
+        (authority := _AUTHORITY.match(_with_scheme(url))) and not _GO_HOST.fullmatch(authority[1])
+    ):
+        yield "an invalid URL", "write the URL as 'https://HOST' or 'https://HOST:PORT'"
+    if not isinstance(table, dict):
+        yield "a plain value instead of a table", "write the host as a [host.'URL'] table"
+        return
+    settings = lowercase_keys(table)
+    for key, (is_valid, expected) in _SETTINGS.items():
+        if key in settings and not is_valid(settings[key]):
+            yield f"an invalid {key} setting", f"set {key} to {expected}"
+    for name in settings.get("capabilities", []):
+        if str(name).lower() not in _CAPABILITIES:
+            yield f"the unknown capability {name!r}", "change the capability to pull, resolve or push"
