@@ -1,7 +1,8 @@
 """The Quart application of `run` and `serve`, with every route of the registry port.
 
 A view validates its URL, and asks a `RegistryService` for the content. To refuse a request of the
-distribution API, raise an exception that `ERROR_RESPONSES` lists. `server.py` sends the responses.
+distribution API with an OCI error, raise an exception that `ERROR_RESPONSES` lists. `abort` works as in
+Flask. `server.py` sends the responses.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from spegel_gossip.endpoint.responses import (
     error_response,
 )
 from spegel_gossip.endpoint.service import RegistryService
+from spegel_gossip.net.http.head import BadRequestError
 from spegel_gossip.net.http.probes import liveness_response, readiness_response
 from spegel_gossip.net.http.quart import ExchangeApp, request
 from spegel_gossip.oci.errors import UnknownEndpointError
@@ -93,8 +95,12 @@ def _distribution_api(service: RegistryService) -> Blueprint:
             return OciResponse(await tag_lists.page(name, request.args.to_dict()))
 
     @api.errorhandler(Exception)
-    async def refuse(failure: Exception) -> Response:
+    async def refuse(failure: Exception) -> Response | HTTPException:
         """Turn an exception into an OCI error. After a valid request, a mirror may decline instead."""
+        if isinstance(failure, HTTPException):
+            return failure  # it is a response already, as from `abort`
+        if isinstance(failure, BadRequestError):
+            raise failure  # `HttpServer` refuses a bad body in the same way on every port
         parsed = g.get("parsed")
         error = error_response(failure, Kind.of(parsed))
         if error.status == 500:
@@ -132,8 +138,10 @@ def _add_login(app: ExchangeApp, logins: Logins) -> None:
         return Response(json.dumps({"access_token": token}), content_type="application/json")
 
 
-async def _no_route(_error: HTTPException) -> Response:
+async def _no_route(error: HTTPException) -> Response | HTTPException:
     """Refuse a request that no view matches. A push learns that the port is read-only, whatever its path."""
+    if error is not request.routing_exception:
+        return error  # a view has called `abort`
     failure: Exception
     if request.method in READ_METHODS:
         failure = UnknownEndpointError(request.exchange.request.path)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Mapping
 from contextlib import ExitStack
 
 import structlog
@@ -17,7 +16,8 @@ from spegel_gossip.endpoint.service import RegistryService
 from spegel_gossip.ledger.downloads import Relay
 from spegel_gossip.ledger.pulls import Ledger
 from spegel_gossip.net.http.connection import Exchange
-from spegel_gossip.net.http.quart import send_response
+from spegel_gossip.net.http.head import HeaderFields
+from spegel_gossip.net.http.quart import header_fields, send_response
 from spegel_gossip.net.http.server import Admits, HttpServer
 from spegel_gossip.net.splice.delivery import EndReason
 from spegel_gossip.net.splice.pump import Pump
@@ -88,7 +88,7 @@ class RegistryServer:
         """Send a response, and return the number of content bytes sent, which excludes error bodies."""
         result = response.result
         status = response.status_code
-        headers = dict(response.headers)
+        headers = header_fields(response)
         if isinstance(result.body, BlobBody):
             return await self._send_blob(status, headers, result.body, exchange)
         body = await response.get_data(as_text=False)
@@ -99,9 +99,7 @@ class RegistryServer:
         await exchange.respond(status, headers, body, reason=result.reason)
         return len(body) if status == 200 and exchange.request.method != "HEAD" else 0
 
-    async def _send_blob(
-        self, status: int, headers: Mapping[str, str], body: BlobBody, exchange: Exchange
-    ) -> int:
+    async def _send_blob(self, status: int, headers: HeaderFields, body: BlobBody, exchange: Exchange) -> int:
         delivery = await self._pump.respond(
             exchange, status, headers, body.source, body.part, permit=exchange.permit
         )

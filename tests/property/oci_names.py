@@ -23,3 +23,16 @@ registries = st.sampled_from(
     ["docker.io", "ghcr.io", "localhost:5000", "registry.lan", "[::1]:5000", "10.0.0.1"]
 )
 tag_names = st.builds(TagName, registries, repositories, tags)
+
+# Nearly valid paths cover more code than random text.
+near_paths = st.lists(
+    st.one_of(
+        st.sampled_from(
+            ["/v2/", "/", "manifests", "blobs", "sha256:", ":", "@", "..", "%", "a", "A", "\n", "\0", "é"]
+        ),
+        components,
+        digests.map(str),
+        st.text(max_size=5),
+    ),
+    max_size=10,
+).map("".join)

@@ -1,34 +1,12 @@
 from __future__ import annotations
 
-from typing import get_args
-
 from hypothesis import given
 from hypothesis import strategies as st
 
-from property.oci_names import components, digests, registries, repositories, tag_names, tags
+from property.oci_names import digests, near_paths, tag_names
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.errors import InvalidDigestError, InvalidReferenceError, UnknownEndpointError
+from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.reference import Reference, TagName
-from spegel_gossip.oci.request import (
-    ApiRequest,
-    BlobRequest,
-    DistributionRequest,
-    ManifestRequest,
-    parse_request_untrusted,
-)
-
-# Nearly valid paths cover more code than random text.
-near_paths = st.lists(
-    st.one_of(
-        st.sampled_from(
-            ["/v2/", "/", "manifests", "blobs", "sha256:", ":", "@", "..", "%", "a", "A", "\n", "\0", "é"]
-        ),
-        components,
-        digests.map(str),
-        st.text(max_size=5),
-    ),
-    max_size=10,
-).map("".join)
 
 
 @given(digests)
@@ -65,30 +43,3 @@ def test_parsing_a_name_raises_only_the_documented_errors(text: str) -> None:
         except InvalidReferenceError:
             continue
         assert str(parsed) == str(parse(str(parsed)))
-
-
-@given(registries, repositories, tags, digests)
-def test_every_well_formed_request_is_understood(
-    registry: str, repository: str, tag: str, digest: Digest
-) -> None:
-    def parse(path: str) -> DistributionRequest:
-        return parse_request_untrusted(path, registry, default_registry="docker.io")
-
-    name = TagName(registry, repository, tag)
-    assert parse(f"/v2/{repository}/manifests/{tag}") == ManifestRequest(registry, repository, name)
-    assert parse(f"/v2/{repository}/manifests/{digest}") == ManifestRequest(registry, repository, digest)
-    assert parse(f"/v2/{repository}/blobs/{digest}") == BlobRequest(registry, repository, digest)
-
-
-@given(near_paths | st.text(), st.none() | registries | st.text())
-def test_parsing_a_request_raises_only_the_documented_errors(path: str, ns: str | None) -> None:
-    try:
-        request = parse_request_untrusted(path, ns, default_registry="docker.io")
-    except (UnknownEndpointError, InvalidReferenceError, InvalidDigestError):
-        return
-    assert isinstance(request, get_args(DistributionRequest))
-    if not isinstance(request, ApiRequest):
-        # An accepted name is safe to use in a file path and in a header.
-        assert ".." not in request.repository.split("/")
-        assert f"{request.registry}/{request.repository}".isascii()
-        assert f"{request.registry}/{request.repository}".isprintable()

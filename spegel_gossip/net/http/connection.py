@@ -10,7 +10,7 @@ import errno
 import os
 import socket
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, suppress
 from email.utils import formatdate
 from functools import lru_cache
@@ -22,6 +22,7 @@ from spegel_gossip.net.http.head import (
     MAX_HEAD_BYTES,
     NO_HEADERS,
     BadRequestError,
+    HeaderFields,
     Request,
     parse_head_untrusted,
     render_head,
@@ -299,7 +300,7 @@ class Exchange:
         return body
 
     async def respond(
-        self, status: int, headers: Mapping[str, str] = NO_HEADERS, body: bytes = b"", *, reason: str = ""
+        self, status: int, headers: HeaderFields = NO_HEADERS, body: bytes = b"", *, reason: str = ""
     ) -> None:
         """Send a complete response. `body` is not sent for a HEAD request.
 
@@ -310,7 +311,7 @@ class Exchange:
         self.is_complete = True
 
     async def start(
-        self, status: int, headers: Mapping[str, str], *, content_length: int, first: bytes = b""
+        self, status: int, headers: HeaderFields, *, content_length: int, first: bytes = b""
     ) -> trio.socket.SocketType:
         """Send the response headers and the `first` body bytes, and return the socket.
 
@@ -340,7 +341,7 @@ class Exchange:
         """End a streamed response. If `sent` is less than the declared length, the connection is closed."""
         self.is_complete = sent == self._declared_length
 
-    def _head(self, status: int, headers: Mapping[str, str], content_length: int, reason: str = "") -> bytes:
+    def _head(self, status: int, headers: HeaderFields, content_length: int, reason: str = "") -> bytes:
         if self.has_sent_headers:
             raise RuntimeError("the response has already been started")
         fields = {"Date": _date(int(time.time())), "Content-Length": str(content_length), **headers}

@@ -28,6 +28,9 @@ MAX_LENGTH_DIGITS: Final = 20
 
 NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
 
+HeaderFields = Mapping[str, str | list[str]]
+"""Headers to send. Each value in a list gets a line of its own, because commas cannot join `Set-Cookie`."""
+
 BODYLESS: Final = frozenset({204, 304})
 """Statuses whose responses have no body."""
 
@@ -145,13 +148,18 @@ def render_request(method: str, target: str, headers: Mapping[str, str], body: b
     return _render(f"{method} {target} HTTP/1.1", headers) + body
 
 
-def render_head(status: int, headers: Mapping[str, str], reason: str = "") -> bytes:
+def render_head(status: int, headers: HeaderFields, reason: str = "") -> bytes:
     """Serialise a response head with its blank line, or raise `ValueError` for a newline in a header."""
     return _render(f"HTTP/1.1 {status} {reason or _REASONS.get(status, '')}", headers)
 
 
-def _render(first_line: str, headers: Mapping[str, str]) -> bytes:
-    lines = [f"{name}: {value}\r\n" for name, value in headers.items()]
+def _render(first_line: str, headers: HeaderFields) -> bytes:
+    lines = []
+    for name, value in headers.items():
+        if isinstance(value, list):
+            lines += [f"{name}: {one}\r\n" for one in value]
+        else:
+            lines.append(f"{name}: {value}\r\n")
     text = f"{first_line}\r\n{''.join(lines)}\r\n"
     if text.count("\n") != len(lines) + 2:
         raise ValueError(f"an HTTP header or start line contains a newline; the headers are {headers!r}")

@@ -11,15 +11,17 @@ from typing import cast
 import quart
 import trio
 from hypercorn.typing import HTTPScope
-from quart import Quart, Response, abort
-from quart.typing import ResponseTypes
+from quart import Quart, Response
+from quart.typing import ResponseReturnValue, ResponseTypes
 from quart.wrappers import BaseRequestWebsocket
 from quart_trio import QuartTrio
 from quart_trio.wrappers import TrioRequest
 from werkzeug.datastructures import Headers, ImmutableMultiDict
+from werkzeug.exceptions import HTTPException, NotFound
 from werkzeug.routing import MapAdapter, RequestRedirect
 
 from spegel_gossip.net.http.connection import Exchange
+from spegel_gossip.net.http.head import HeaderFields
 
 
 class ExchangeRequest(TrioRequest):
@@ -41,6 +43,8 @@ class ExchangeRequest(TrioRequest):
         )
         # Werkzeug would take the first value of a repeated name, and so disagree with `head`.
         self.args = ImmutableMultiDict(head.query())
+        # Quart takes the address from the header `Remote-Addr`, which only an ASGI server overwrites.
+        self.remote_addr = exchange.peer[0] if isinstance(exchange.peer, tuple) else None
         self.exchange = exchange
         self.until_sent = until_sent
         """Closed once the response has been sent. Quart's teardown functions run before that."""
@@ -74,6 +78,12 @@ class ExchangeApp(QuartTrio):
             return await self.handle_request(ExchangeRequest(exchange, until_sent))
         raise trio.BrokenResourceError("the client disconnected before the response was ready")
 
+    async def make_response(self, result: ResponseReturnValue | HTTPException) -> ResponseTypes:
+        """Keep repeated names in a view's list of headers, as Flask does. Quart keeps only the last value."""
+        if isinstance(result, tuple) and isinstance(headers := result[-1], list):
+            result = cast("ResponseReturnValue", (*result[:-1], Headers(headers)))
+        return await super().make_response(result)
+
     def create_url_adapter(self, request: BaseRequestWebsocket | None) -> MapAdapter | None:
         """Route by method and path alone. Quart would fail on a `Host` that is not a valid DNS name."""
         if request is None:
@@ -84,14 +94,22 @@ class ExchangeApp(QuartTrio):
 async def send_response(exchange: Exchange, response: ResponseTypes) -> None:
     """Send a response whose whole body fits in memory."""
     body = await response.get_data(as_text=False) if isinstance(response, Response) else response.get_data()
-    await exchange.respond(response.status_code, dict(response.headers), body)
+    await exchange.respond(response.status_code, header_fields(response), body)
+
+
+def header_fields(response: ResponseTypes) -> HeaderFields:
+    fields: dict[str, list[str]] = {}
+    for name, value in response.headers:
+        fields.setdefault(name, []).append(value)
+    return fields
 
 
 async def _require_exact_path() -> None:
     """Refuse a path that matches only after Werkzeug has removed a leading slash, or added a trailing one."""
     is_rewritten = request.path != request.exchange.request.path
     if is_rewritten or isinstance(request.routing_exception, RequestRedirect):
-        abort(404)
+        request.routing_exception = NotFound()
+        raise request.routing_exception
 
 
 async def _ignore_push_promise(_path: str, _headers: Headers) -> None:

@@ -5,7 +5,7 @@ All servers in the process share one `Pump`, so that their transfers share its t
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
@@ -17,6 +17,7 @@ from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.interfaces.content import BlobReader, ContentStoreError, PartialBlob, is_committed
 from spegel_gossip.interfaces.transfer import BlobStream, Buffers
 from spegel_gossip.net.buffers import SendQueues
+from spegel_gossip.net.http.head import HeaderFields
 from spegel_gossip.net.http.limits import Permit
 from spegel_gossip.net.splice.delivery import (
     BodyWriter,
@@ -40,7 +41,7 @@ class Responder(Protocol):
     """The interface for streaming an HTTP response to containerd or to a peer."""
 
     async def start(
-        self, status: int, headers: Mapping[str, str], *, content_length: int, first: bytes
+        self, status: int, headers: HeaderFields, *, content_length: int, first: bytes
     ) -> trio.socket.SocketType:
         """Send the response headers and the first body bytes. Return the socket for the rest."""
 
@@ -101,7 +102,7 @@ class Pump:
         self,
         exchange: Responder,
         status: int,
-        headers: Mapping[str, str],
+        headers: HeaderFields,
         source: BlobReader | BlobStream,
         part: ByteRange,
         *,

@@ -15,7 +15,7 @@ import trio
 
 from spegel_gossip.errors import ConfigError, DecodeError
 from spegel_gossip.net.http.connection import Exchange
-from spegel_gossip.net.http.head import BODYLESS, NO_HEADERS, BadRequestError
+from spegel_gossip.net.http.head import BODYLESS, NO_HEADERS, BadRequestError, HeaderFields
 from spegel_gossip.net.http.limits import Limits
 from spegel_gossip.net.http.server import HttpServer, Observer
 from spegel_gossip.net.wire import metrics, signing
@@ -91,7 +91,7 @@ class PeerExchange:
         await self.respond(status, headers=headers)
 
     async def start(
-        self, status: int, headers: Mapping[str, str], *, content_length: int, first: bytes = b""
+        self, status: int, headers: HeaderFields, *, content_length: int, first: bytes = b""
     ) -> trio.socket.SocketType:
         _count(status)
         return await self._exchange.start(status, headers, content_length=content_length, first=first)
