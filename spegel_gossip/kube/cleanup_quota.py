@@ -32,8 +32,8 @@ Each response lists every pod, which is expensive for the DNS server. With this 
 lookups grows only with the logarithm of its size, and the next pods in line still take over quickly.
 """
 
-UNLISTED_INTERVAL = 60.0
-"""Seconds until the next lookup if DNS failed or lacked this pod, so that the cluster's size is unknown."""
+LONGEST_UNLISTED_INTERVAL = 60.0
+"""Most seconds until the next lookup if DNS lacks this pod. A thousand such pods make 17 lookups a second."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,8 +64,9 @@ def wait_for_turn(
     for attempt in itertools.count(1):
         time.sleep(interval)  # noqa: TID251 - no event loop
         addresses = sorted(resolve())
+        interval = backoff(attempt, first=FIRST_STAND_IN_INTERVAL, longest=LONGEST_STAND_IN_INTERVAL)
         if own_address not in addresses:
-            interval = UNLISTED_INTERVAL
+            interval = max(interval, _unlisted_interval(len(addresses)))
             continue
         first = next(filter(is_cleaned, addresses), addresses[0])
         if first == own_address:
@@ -73,8 +74,16 @@ def wait_for_turn(
                 if needs_stand_in():
                     return
         places = abs(addresses.index(own_address) - addresses.index(first))
-        interval = backoff(attempt, first=FIRST_STAND_IN_INTERVAL, longest=LONGEST_STAND_IN_INTERVAL)
         interval += places * DELAY_PER_PLACE
+
+
+def _unlisted_interval(listed: int) -> float:
+    """Return the seconds between the lookups of a pod that has no place in line yet.
+
+    Every pod asks for every pod's address, so the DNS server's work grows with the square of their number.
+    An empty response, as from a failing server, says nothing about that number.
+    """
+    return min(listed**2, LONGEST_UNLISTED_INTERVAL) if listed else LONGEST_UNLISTED_INTERVAL
 
 
 def complete_with_retries(complete_job: Callable[[], None], report: PrintLine) -> None:

@@ -110,3 +110,13 @@ def test_the_job_is_completed_once_although_a_request_fails():
     cleanup_quota.complete_with_retries(complete_job, print_line)
 
     assert failures == [False]
+
+
+@pytest.mark.parametrize("stale", [["b"], ["b", "c"], ["b", "c", "gone"]])
+def test_in_a_small_cluster_a_pod_that_dns_does_not_list_yet_soon_asks_again(stale):
+    listings = [["a", "b", "c"], stale]
+    began_at = cleanup_quota.time.monotonic()
+
+    wait_for_turn("a", listings.pop, bool, lambda: True)
+
+    assert cleanup_quota.time.monotonic() - began_at < cleanup_quota.FIRST_STAND_IN_INTERVAL + 10
