@@ -175,9 +175,9 @@ def _make_room(names: Sequence[str]) -> None:
 def _report_remedy(nodes: Sequence[str], remedy: str, report: PrintLine) -> None:
     first, *others = nodes
     likewise = ", and each of the others with its name in that place" if others else ""
-    report(f"Once {first} is up, clean it with this command{likewise}:", err=True)
+    report(f"Clean {first} with this command{likewise}:", err=True)
     report(f"  {remedy.replace(NODE_PLACEHOLDER, first)}", err=True)
-    report("Until then, pulls work there as they do without the mirror.", err=True)
+    report("The node must be up for that. Until then, pulls work there as without the mirror.", err=True)
 
 
 def _record(job: tuple[str, str] | None, results: Sequence[str], warnings: Sequence[str]) -> None:

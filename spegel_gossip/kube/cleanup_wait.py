@@ -92,7 +92,7 @@ def wait_for_nodes(
                     make_room()
                 quiet_rounds = 0
             time.sleep(ROUND_INTERVAL)  # noqa: TID251 - this command has no event loop
-    report(f"{len(cleaned)} nodes are cleaned")
+    report("1 node is cleaned" if len(cleaned) == 1 else f"{len(cleaned)} nodes are cleaned")
     if not (cleaned or listed) and any(pod.addresses for pod in unfinished):
         report(f"warning: the nodes below may be clean, but could not be asked: {_UNRESOLVED}", err=True)
     if unfinished or refused:

@@ -62,7 +62,7 @@ def test_a_node_that_finishes_late_is_waited_for(monkeypatch, capsys):
 
         assert run_cli(["cleanup", "wait", f"--nodes=127.0.0.1:{node.getsockname()[1]}", "--timeout=30"]) == 0
 
-    assert "1 nodes are cleaned" in capsys.readouterr().out
+    assert "1 node is cleaned" in capsys.readouterr().out
 
 
 def pod(node, address=None, *, is_started=True):
@@ -81,6 +81,17 @@ def test_a_node_that_is_down_is_named_at_once_with_its_command(capsys, monkeypat
     lines = capsys.readouterr().err.splitlines()
     assert lines[0].endswith("may still name the mirror: down")
     assert lines[-2] == "  clean down now"
+
+
+def test_a_running_node_whose_cleanup_fails_is_not_said_to_be_down(capsys, monkeypatch):
+    monkeypatch.setattr(
+        "spegel_gossip.kube.cleanup_pods.list_cleanup_pods", lambda *_: [pod("n1", "127.0.0.1")]
+    )
+    options = ["--timeout=1", "--lenient", "--pods=images/a=b", "--remedy=clean <node> now"]
+
+    assert run_cli(["cleanup", "wait", f"--nodes=127.0.0.1:{free_port()}", *options]) == 0
+
+    assert "\nClean n1 with this command:\n  clean n1 now\n" in capsys.readouterr().err
 
 
 def test_a_node_that_is_still_pulling_the_image_is_waited_for():
