@@ -134,7 +134,13 @@ def install(
         # The uninstall hook also runs on nodes that are not selected.
         present = {node["status"]["nodeInfo"]["architecture"] for node in all_nodes}
         architectures = sorted({*arch, *present} & ARCHITECTURES)
-        step(f"platform {detected}, {' and '.join(architectures)}, {len(selected)} of {len(all_nodes)} nodes")
+        if all_nodes:
+            built_for = " and ".join(architectures)
+            step(f"platform {detected}, {built_for}, {len(selected)} of {len(all_nodes)} nodes")
+        elif platform:
+            step(f"platform {platform}")
+        else:
+            step(f"no nodes were read, so assuming the platform {detected}; --platform chooses another")
         chart += name_options(cluster, mirror, all_nodes, kept_values or {}, is_first=is_first)
         chart += floor_options(
             cluster, mirror_nodes, mirror=mirror, with_raised=with_raised, platform=detected

@@ -173,6 +173,7 @@ def test_a_read_only_account_learns_what_was_not_checked(server, namespace, read
     assert done.returncode == 0, done.stderr
     assert re.search(f"not checked: DaemonSet {NAME}.*lacks the rights", done.stdout)
     assert "CPU limit of 0.2" in done.stderr
+    assert "0 of 0 nodes" not in done.stdout
 
 
 @pytest.mark.parametrize(
