@@ -1,7 +1,9 @@
+import fcntl
 import random
 import resource
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
 
 import pytest
 import trio
@@ -13,6 +15,25 @@ Pair = tuple[trio.socket.SocketType, trio.socket.SocketType]
 def small_pages(monkeypatch):
     """Make relays splice, whatever this machine's page size is."""
     monkeypatch.setattr(resource, "getpagesize", lambda: 4096)
+
+
+@pytest.fixture(autouse=True)
+def granted_pipes(monkeypatch):
+    """Make relays splice, even if this user's other processes have used up the quota for large pipes."""
+    control, set_size, get_size = fcntl.fcntl, fcntl.F_SETPIPE_SZ, fcntl.F_GETPIPE_SZ
+    sizes = {}
+
+    def grant(descriptor, command, argument=0):
+        if command == get_size:
+            return sizes[descriptor]
+        if command == set_size:
+            sizes[descriptor] = argument
+            with suppress(PermissionError):
+                control(descriptor, command, argument)
+            return argument
+        return control(descriptor, command, argument)
+
+    monkeypatch.setattr(fcntl, "fcntl", grant)
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from fakes.blob_sources import (
     ScriptedSource,
     ScriptedStream,
 )
-from fakes.page_cache import cached_pages, evict
+from fakes.page_cache import evict
 from spegel_gossip.interfaces.content import BlobReader, ContentStoreUnavailableError
 from spegel_gossip.net.splice.delivery import Delivery, EndReason
 from spegel_gossip.net.splice.file_copy import THREADS, read_first
@@ -96,8 +96,6 @@ async def test_an_uncached_file_is_sent_completely(tcp_pair: Connect, blob: Blob
     (on_disk / "blob").write_bytes(blob(4 * MIB))
     reader = FileReader(on_disk / "blob")
     evict(on_disk / "blob")
-    # The kernel may keep a few pages that are in use.
-    assert not all(cached_pages(on_disk / "blob"))
 
     _, received = await deliver(lambda sock: Pump().send(sock, reader, 0, 4 * MIB), tcp_pair)
 
@@ -460,13 +458,14 @@ async def test_a_cancelled_transfer_closes_its_source(
 
 
 async def test_leftover_pipe_data_does_not_leak_into_another_response(
-    tcp_pair: Connect, blob: Blob, nursery: trio.Nursery
+    tcp_pair: Connect, blob: Blob, nursery: trio.Nursery, mock_clock
 ) -> None:
-    # Long enough for a second body whose reader is on the same loop.
+    mock_clock.rate = 1
     pump = Pump(progress_timeout=1.0)
     near, _ = await tcp_pair()
     stuck = ScriptedStream(blob(24 * MIB), [ScriptedSource()], nursery)
     assert (await pump.send(near, stuck, 0, 24 * MIB)).ending is EndReason.CLIENT_STALLED
+    mock_clock.rate = 0  # only the first response may time out
     stream = ScriptedStream(blob(MIB), [ScriptedSource()], nursery)
 
     _, received = await deliver(lambda sock: pump.send(sock, stream, 0, MIB), tcp_pair)

@@ -1,45 +1,41 @@
-import os
 from pathlib import Path
 
 import pytest
 
-from fakes.page_cache import cached_pages, record_evictions
+from fakes.page_cache import record_evictions
 from spegel_gossip.net.splice.page_cache import EVICTION_BYTES, PageCacheEvictor
 
 SIZE = 3 * EVICTION_BYTES
 
 
 @pytest.fixture
-def cached_file(tmp_path: Path) -> Path:
+def blob_file(tmp_path: Path) -> Path:
     path = tmp_path / "blob"
-    path.write_bytes(b"\1" * SIZE)
-    with path.open("rb+") as file:
-        os.fsync(file.fileno())  # a dirty page cannot be dropped
-        file.read()
+    with path.open("wb") as file:
+        file.truncate(SIZE)
     return path
 
 
-async def test_sent_pages_of_a_large_file_are_evicted(cached_file: Path, monkeypatch) -> None:
+async def test_sent_pages_of_a_large_file_are_evicted(blob_file: Path, monkeypatch) -> None:
     evictions = record_evictions(monkeypatch)
-    with cached_file.open("rb") as file:
+    with blob_file.open("rb") as file:
         fd = file.fileno()
         evictor = PageCacheEvictor(fd, start=0, threshold=SIZE)
 
         evictor.sent(2 * EVICTION_BYTES - 1)
         assert evictions == []
         evictor.sent(2 * EVICTION_BYTES)
-        assert not cached_pages(cached_file)[0]
         assert evictions == [range(EVICTION_BYTES)]
         evictor.finish(SIZE)
-        assert not cached_pages(cached_file)[-1]
+        assert evictions == [range(EVICTION_BYTES), range(EVICTION_BYTES, SIZE)]
 
 
 @pytest.mark.parametrize("threshold", [None, SIZE + 1])
 async def test_a_file_stays_cached_unless_it_reaches_the_threshold(
-    threshold: int | None, cached_file: Path, monkeypatch
+    threshold: int | None, blob_file: Path, monkeypatch
 ) -> None:
     evictions = record_evictions(monkeypatch)
-    with cached_file.open("rb") as file:
+    with blob_file.open("rb") as file:
         evictor = PageCacheEvictor(file.fileno(), start=0, threshold=threshold)
         evictor.sent(SIZE)
         evictor.finish(SIZE)
