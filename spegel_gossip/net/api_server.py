@@ -1,6 +1,6 @@
 """Credentials for the Kubernetes API server, and plain requests to it. Every call blocks.
 
-Import this module lazily, because the Kubernetes client uses more memory than the rest of a node. Requests
+Import this module lazily, because the Kubernetes client adds over a third to a new mirror's memory. Requests
 avoid its `CoreV1Api`, whose import takes over a second of CPU time while a new node waits.
 """
 

@@ -252,7 +252,7 @@ async def with_zone(config: NodeConfig) -> NodeConfig:
     """
     if config.zone or not config.zone_from_node:
         return config
-    # Imported on demand: the Kubernetes client uses more memory than the rest of the node.
+    # Imported on demand: the Kubernetes client adds over a third to a new mirror's memory.
     from spegel_gossip.membership.discovery.kubernetes import read_node_zone
 
     try:

@@ -145,7 +145,7 @@ def _seed_sources(config: NodeConfig, peer_port: int, rng: random.Random) -> lis
     elif config.seed_dns is not None:
         sources.append(NamedSeeds("--seed-dns", config.seed_dns, peer_port))
     if config.kubernetes_service is not None:
-        # Imported on demand: the Kubernetes client uses more memory than the rest of the node.
+        # Imported on demand: the Kubernetes client adds over a third to a new mirror's memory.
         from spegel_gossip.membership.discovery.kubernetes import KubernetesSeeds
 
         sources.append(KubernetesSeeds(config.kubernetes_service, port=peer_port, rng=rng))
