@@ -1,4 +1,5 @@
-# Runs scripts/test ci, and scripts/test all once a week.
+# Runs scripts/test ci, and scripts/test all once a week. Only the weekly run tries the newest release of every Python
+# package, in its step newest-packages.
 #
 # This file has not run on GitHub yet (docs/support.md).
 name: ci

@@ -122,13 +122,14 @@ need_python() {
 }
 
 # ensure_venv [run]: installs the checkout into $venv, with the development tools unless `run` is given.
-# Returns quickly if nothing has changed.
+# Packages get their locked versions, unless PACKAGE_VERSIONS is `newest`. Returns quickly if nothing has changed.
 ensure_venv() {
-    wanted=${1:-dev}
+    wanted=${1:-dev} package_versions=${PACKAGE_VERSIONS:-locked}
     need_python
     stamp="$venv/.installed"
-    inputs=$(cat pyproject.toml hatch_build.py spegel_gossip/version.py spegel_gossip/stores/containerd/protos/*.proto | cksum)
-    state="$root $inputs"
+    inputs=$(cat pyproject.toml hatch_build.py spegel_gossip/version.py spegel_gossip/stores/containerd/protos/*.proto \
+        scripts/lib/locks/*.txt | cksum)
+    state="$root $inputs $package_versions"
     have=$(cat "$stamp" 2>/dev/null || true)
     # An environment that has the development tools keeps them up to date, even for `run`.
     [ -n "$have" ] && [ "${have% run}" = "$have" ] && wanted=dev
@@ -136,15 +137,12 @@ ensure_venv() {
     [ "$have" != "$state" ] || return 0
     if [ "$wanted" = dev ]; then
         say "installing spegel-gossip and its development tools into .venv (a minute)"
-        what='.[dev]'
     else
         say "installing spegel-gossip into .venv (a minute, once)"
-        what=.
     fi
     # pip comes last, so an environment whose creation was interrupted lacks it.
     [ -x "$venv/bin/pip" ] || "$python" -m venv "$venv"
-    # Most installed modules are never imported, and Python compiles the others on first use.
-    retry "$venv/bin/python" -m pip install --quiet --disable-pip-version-check --no-compile -e "$what" ||
+    retry "$venv/bin/python" scripts/lib/install_checkout.py "$wanted" "$package_versions" ||
         fail "pip could not install the project; the lines above say why."
     printf '%s' "$state" >"$stamp"
 }

@@ -16,6 +16,7 @@ define_step lint "$suite lint"
 define_step fast "$suite fast -m ''"
 define_step clusters "$suite clusters -m '' --timeout 1800"
 define_step lowest "$suite lowest"
+define_step newest-packages "$suite newest-packages"
 for version in $(supported_pythons); do
     define_step "python-$version" "$suite python $version"
 done

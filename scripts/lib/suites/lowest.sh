@@ -9,7 +9,7 @@ trap 'exit 130' INT TERM
 "$lowest/bin/python" - >"$lowest/pins.txt" <<'PYTHON'
 import pathlib, tomllib
 for requirement in tomllib.loads(pathlib.Path("pyproject.toml").read_text())["project"]["dependencies"]:
-    print(requirement.replace(">=", "=="))
+    print(requirement.replace(">=", "==", 1))
 PYTHON
 say "installing $(xargs <"$lowest/pins.txt")"
 # Not the dev extra: its linters require newer versions of some runtime dependencies.

@@ -1,22 +1,25 @@
-# The locked versions of the image's packages.
+# The locked versions of the packages in the image and in .venv.
 #
 # Locks the image's packages at the newest versions that pyproject.toml and Debian 12 allow, with their hashes.
 # deploy/requirements.txt and debian-packages.txt go into the image. The other deploy/*-requirements.txt build it.
-#   scripts/make locks [debian]        with `debian`, the Python packages stay as they are
+# scripts/lib/locks has the versions for .venv: the image's, and the newest of the other packages.
+#   scripts/make locks            everything
+#   scripts/make locks debian     only Debian's packages
+#   scripts/make locks venv       only the packages that the image does not have, such as the development tools
 . scripts/lib/image.sh
 case "$*" in
-"") ;;
+"" | venv) ;;
 debian) builder lock; exit ;;
-*) fail "usage: scripts/make locks [debian]" ;;
+*) fail "usage: scripts/make locks [debian | venv]" ;;
 esac
 "${PYTHON:-python3}" -m venv "$work"
 retry "$work/bin/pip" install --quiet --disable-pip-version-check uv || fail "pip could not install uv."
-"$work/bin/python" >"$work/build.in" <<'PYTHON'
+"$work/bin/python" >"$work/backend.in" <<'PYTHON'
 import pathlib, tomllib
 print(*tomllib.loads(pathlib.Path("pyproject.toml").read_text())["build-system"]["requires"], sep="\n")
 PYTHON
 # What deploy/imagebuild imports.
-printf '%s\n' certifi packageurl-python python-debian >>"$work/build.in"
+printf '%s\n' certifi packageurl-python python-debian | cat "$work/backend.in" - >"$work/build.in"
 echo uv >"$work/uv.in"
 # Only the asyncio client of the kubernetes package needs these, and scripts/image removes that client.
 unused="aiohttp aiohttp-retry aiosignal aiohappyeyeballs frozenlist multidict propcache yarl"
@@ -34,7 +37,24 @@ lock() {
     { echo "# Written by scripts/make locks, for amd64 and arm64."; grep -v '^#' "$work/x86_64" | grep .; } >"$2"
     say "$2: $(grep -c == "$2") packages"
 }
-lock pyproject.toml deploy/requirements.txt
-lock "$work/build.in" deploy/build-requirements.txt
-lock "$work/uv.in" deploy/uv-requirements.txt
-builder lock
+
+# lock_venv OUTPUT IMAGE-LOCK MARKER INPUT...: where MARKER is true, packages keep their versions from IMAGE-LOCK.
+lock_venv() {
+    output=$1
+    sed -n "s/^\([^ ]*==[^ ]*\).*/\1 ; $3/p" "$2" >"$work/image.txt"
+    shift 3
+    "$work/bin/uv" pip compile --quiet --no-header --no-annotate --universal --fork-strategy fewest \
+        --python-version 3.11 --constraint "$work/image.txt" "$@" >"$work/universal"
+    { echo "# Written by scripts/make locks, for every supported Python and platform."; grep == "$work/universal"; } >"$output"
+    say "$output: $(grep -c == "$output") versions"
+}
+
+if [ $# -eq 0 ]; then
+    lock pyproject.toml deploy/requirements.txt
+    lock "$work/build.in" deploy/build-requirements.txt
+    lock "$work/uv.in" deploy/uv-requirements.txt
+fi
+lock_venv scripts/lib/locks/venv.txt deploy/requirements.txt "python_version >= '3.11'" --extra dev pyproject.toml
+# Later versions of Python have another generator for the stubs, with other dependencies.
+lock_venv scripts/lib/locks/build.txt deploy/build-requirements.txt "python_version < '3.14'" "$work/backend.in"
+[ $# -gt 0 ] || builder lock
