@@ -1,4 +1,4 @@
-"""Times simultaneous pulls by real containerds, for the cases of `uneven` and `cost`."""
+"""Times simultaneous pulls by real containerds, for the cases of `herds`, `uneven` and `cost`."""
 
 from __future__ import annotations
 
@@ -51,6 +51,12 @@ class Case:
     max_copies: float
     """The most that the registry should send in our worst round."""
 
+    max_ratio: float | None = None
+    """The target for our median time relative to no mirror's, if there is one besides the bound."""
+
+    repeats: int = 1
+    """How many measurements each round has."""
+
     links: Links = FAST_REGISTRY
     layers: Sequence[int] = (25 * MB,) * 4
     contestants: Sequence[str] = (*BASELINES, "ours")
@@ -62,6 +68,9 @@ class Case:
 
     holders: int = 0
     """How many of the first nodes already have the image."""
+
+    limits_holders: bool = False
+    """Whether the holders got the image over the limited links, and have thus measured the true rate."""
 
     has_next_image: bool = False
     """Whether our mirrors pull a second image, using the rates that they measured on the first."""
@@ -93,7 +102,7 @@ def measure_cases(bench: Bench, cases: Mapping[str, Case]) -> None:
 
 
 def _measure_case(bench: Bench, lab: Lab, name: str, case: Case) -> None:
-    rounds = range(bench.rounds)
+    rounds = range(bench.rounds * case.repeats)
     releases = [contestant for contestant in case.contestants if contestant not in BASELINES]
     # A baseline starts once for all rounds. Our releases alternate, and restart so that they know no rates.
     turns = [(contestant, rounds) for contestant in case.contestants if contestant in BASELINES]
@@ -135,6 +144,8 @@ def _pull(
     reference = lab.registry.push(image, f"bench/app{seed}")
     first, holders, pulling = lab.nodes[0], lab.nodes[: case.holders], lab.nodes[case.holders :]
     timed = [node for node in pulling if node is not first or not case.slow_link]
+    if case.limits_holders:
+        herds.limit(lab, case.links)
     for holder in holders:
         holder.containerd.pull(reference)
         contestants.wait_advertised(contestant, holder, pulling, image)
@@ -176,7 +187,7 @@ def _start_pulls(herd: Herd, case: Case, round_number: int) -> None:
         herd.let_pass(case.head_start)
     else:
         # Processes start milliseconds apart, so the first node goes first, in the middle and last in turn.
-        others.insert(round_number * len(others) // 2, first)
+        others.insert(round_number % 3 * len(others) // 2, first)
     herd.begin(*others)
 
 
@@ -204,6 +215,9 @@ def _report(bench: Bench, case: Case, contestant: str, results: Mapping[str, Sam
     if "no_mirror" in results:
         bound = 2 * median(results["no_mirror"]["seconds"]) + 3
         bench.at_most("median seconds", median(samples["seconds"]), round(bound, 1))
+        if case.max_ratio is not None:
+            ratio = median(samples["seconds"]) / median(results["no_mirror"]["seconds"])
+            bench.at_most("median time relative to no mirror", ratio, case.max_ratio)
         if case.has_next_image:
             ratio = median(samples["next image, seconds"]) / median(results["no_mirror"]["seconds"])
             bench.at_most("next image, relative to no mirror", ratio, NEXT_IMAGE_RATIO)

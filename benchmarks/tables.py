@@ -12,10 +12,11 @@ from pathlib import Path
 from statistics import median
 from textwrap import fill
 
-from benchmarks import chart, shapes
+from benchmarks import chart, summary
+from benchmarks.cells import spread, timed, with_wide_range
 from benchmarks.harness import ROOT
-from benchmarks.rollouts import NODES
 from benchmarks.saved import NotSavedError, Results
+from benchmarks.summary import COPIES
 
 PAGES = (ROOT / "README.md", ROOT / "docs" / "performance.md", ROOT / "benchmarks" / "README.md")
 PAGE_WIDTH = 120
@@ -37,9 +38,6 @@ UPDATE_COLUMNS = {
 WAIT = "wait, pulls"
 FAR_COLUMNS = {**CONTESTANTS, "cluster": "with the policy `cluster`"}
 
-WIDE_RANGE = 1.5
-"""A time shows its range if the slowest round took this many times as long as the fastest."""
-
 Rows = Iterator[Sequence[str]]
 
 TABLES: dict[str, Callable[[Results], Rows]] = {}
@@ -48,31 +46,6 @@ TABLES: dict[str, Callable[[Results], Rows]] = {}
 def table(function: Callable[[Results], Rows]) -> Callable[[Results], Rows]:
     TABLES[function.__name__] = function
     return function
-
-
-def spread(values: Sequence[float], digits: int = 2) -> str:
-    """Return the median, with the range if the rounds differ."""
-    low, middle, high = (f"{pick(values):.{digits}f}" for pick in (min, median, max))
-    return middle if low == high else f"{middle} ({low}\N{EN DASH}{high})"
-
-
-def with_wide_range(values: Sequence[float], digits: int = 1) -> str:
-    """Return the median, with the range if the median alone would mislead."""
-    if max(values) >= WIDE_RANGE * min(values):
-        return spread(values, digits)
-    return f"{median(values):.{digits}f}"
-
-
-def _timed(saved: Results, benchmark: str, part: str, seconds: str, copies: str) -> str:
-    times = saved.values(benchmark, part, seconds)
-    if median(times) < 1:
-        digits = 2
-    elif median(times) < 20:
-        digits = 1
-    else:
-        digits = 0
-    shown = f"{round(saved.median(benchmark, part, copies), 1):g}"
-    return f"{with_wide_range(times, digits)} s, {shown} {'copy' if shown == '1' else 'copies'}"
 
 
 def comparison(saved: Results, benchmark: str, prefix: str, name: str, digits: int = 2) -> list[str]:
@@ -88,45 +61,28 @@ def comparison(saved: Results, benchmark: str, prefix: str, name: str, digits: i
 
 @table
 def headline(saved: Results) -> Rows:
-    def cell(benchmark: str, part: str, prefix: str, node: str = "") -> str:
-        name = "registry copies" if benchmark == "uneven" else "copies"
-        return _timed(saved, benchmark, part, f"{prefix}{node}seconds", prefix + name)
-
     yield "case", *COLUMNS
-    for title, benchmark, part, prefix in (
-        (
-            "**A slow registry,** with 25 Mbit/s in total. Four nodes pull a new image of 80 MB.",
-            *("rollouts", "slow-", "cold, "),
-        ),
-        (
-            "**A far registry,** 80 ms away. One node pulls an image of 16 MB that a peer has.",
-            *("far", "pulls_80-", "held, "),
-        ),
-        (
-            "**A fast registry.** Three nodes pull a new image of 160 MB over 1 Gbit/s links. Unpacking on "
-            "the two shared cores takes most of the time.",
-            *("gigabit", "", "cold, "),
-        ),
-        (
-            "**A slow node.** Six nodes pull 28 MB. The node that starts first has a tenth of the others' "
-            "bandwidth, and only the others are timed.",
-            *("uneven", "small_image_first-", ""),
-        ),
-    ):
-        yield title, *(cell(benchmark, part + one, prefix) for one in CONTESTANTS)
-    yield (
-        "**A rolling update** with a fast registry and warm updates. Four nodes with slow links and disks "
-        "take turns to pull a 12 MB update. The result is the sum of their pull times.",
-        *(cell("updates", f"one_by_one-{one}", "", "wait, ") for one in CONTESTANTS),
-    )
+    for row in summary.ROWS:
+        yield row(saved)
+
+
+@table
+def herds(saved: Results) -> Rows:
+    yield "case", *COLUMNS
+    titles = {case: f"{case} nodes pull a new image" for case in summary.HERDS}
+    for case, title in (titles | {"one_holder": "one node has the image, and three pull it"}).items():
+        yield title, *(timed(saved, "herds", f"{case}-{one}", "seconds", COPIES) for one in CONTESTANTS)
 
 
 @table
 def gigabit(saved: Results) -> Rows:
-    yield "case", "", *COLUMNS
-    for case, title in {"cold": "a new image", "held": "a peer has the image"}.items():
-        for name in ("seconds", "download seconds", "copies", "CPU seconds per GB"):
-            yield title * (name == "seconds"), name, *comparison(saved, "gigabit", "", f"{case}, {name}")
+    yield "", CONTESTANTS["spegel"], CONTESTANTS["ours"]
+    for title, name, digits in (
+        ("CPU seconds per GB, while three nodes pull a new image", "cold, CPU seconds per GB", 1),
+        ("CPU seconds per GB, while two nodes read from a third", "held, CPU seconds per GB", 1),
+        ("peak resident memory of a mirror, in MiB", "peak MiB", 0),
+    ):
+        yield title, *comparison(saved, "gigabit", "", name, digits)[1:]
 
 
 @table
@@ -147,7 +103,7 @@ def _far_rows(saved: Results, prefix: str, titles: dict[str, str], columns: dict
     yield "case", *columns.values()
     for case, title in titles.items():
         names = f"{case}, seconds", f"{case}, copies"
-        yield title, *(_timed(saved, "far", f"{prefix}-{one}", *names) for one in columns)
+        yield title, *(timed(saved, "far", f"{prefix}-{one}", *names) for one in columns)
 
 
 @table
@@ -187,7 +143,7 @@ def rollouts(saved: Results) -> Rows:
             # Only our mirrors learn from a first pull.
             cases = {one: "cold" if case == "first" and one != "ours" else case for one in CONTESTANTS}
             cells = (
-                _timed(saved, "rollouts", f"{registry}-{one}", f"{own}, seconds", f"{own}, copies")
+                timed(saved, "rollouts", f"{registry}-{one}", f"{own}, seconds", f"{own}, copies")
                 for one, own in cases.items()
             )
             yield title * (registry == "slow"), registry, *cells
@@ -210,12 +166,11 @@ def packets(saved: Results) -> Rows:
     def cell(part: str) -> str:
         return spread(saved.values("cost", part, "CPU seconds per GB of the median reader"), 1)
 
-    yield "packets", "pages", CONTESTANTS["spegel"], CONTESTANTS["ours"], "release 0.14.0"
+    yield "packets", "pages", CONTESTANTS["spegel"], CONTESTANTS["ours"]
     for case, title in {"relay": "merged", "packets": "single"}.items():
-        yield title, "4 kB", *(cell(f"{case}-{one}") for one in ("spegel", "ours", "before"))
+        yield title, "4 kB", *(cell(f"{case}-{one}") for one in ("spegel", "ours"))
     for size in (16, 64):
-        cells = (cell(f"packets-{one}_{size}k") for one in ("ours", "before"))
-        yield "single", f"{size} kB", "not measured", *cells
+        yield "single", f"{size} kB", "not measured", cell(f"packets-ours_{size}k")
 
 
 @table
@@ -296,7 +251,7 @@ def distance(saved: Results) -> Rows:
 @table
 def uneven(saved: Results) -> Rows:
     def cell(part: str, prefix: str = "") -> str:
-        return _timed(saved, "uneven", part, f"{prefix}seconds", f"{prefix}registry copies")
+        return timed(saved, "uneven", part, f"{prefix}seconds", f"{prefix}registry copies")
 
     yield "case", *COLUMNS, "spegel-gossip, second image"
     for case, title in {
@@ -420,7 +375,7 @@ def stream(saved: Results) -> Rows:
 
 
 @table
-def herds(saved: Results) -> Rows:
+def simulated_herds(saved: Results) -> Rows:
     yield "all nodes pull one layer of 1 GB", "result"
     ratio, copies = (
         saved.median("swarm", "fast", one) for one in ("time relative to one download", "registry copies")
@@ -464,49 +419,19 @@ def membership(saved: Results) -> Rows:
         yield title, *(f"{saved.median('membership', part, name):.1f} s" for part in ("10", "100"))
 
 
-def gain(saved: Results) -> str:
-    none, _, ours = (saved.median("rollouts", f"slow-{one}", "cold, seconds") for one in CONTESTANTS)
+def first_herds(saved: Results) -> str:
+    copies = saved.values("herds", "first_herds-ours", COPIES)
     return (
-        f"From a slow registry, four nodes pull a new image in **{ours:.0f} s, against {none:.0f} s** "
-        "with no mirror ([results](#results))."
-    )
-
-
-def overhead(saved: Results) -> str:
-    reader = "CPU seconds per GB of the median reader"
-    ratios = [
-        saved.median(benchmark, f"{case}ours", name) / saved.median(benchmark, f"{case}spegel", name)
-        for benchmark, case, name in (
-            ("gigabit", "", "held, CPU seconds per GB"),
-            ("cost", "large-", reader),
-            ("cost", "warm-", reader),
-        )
-    ]
-
-    def new_image(name: str) -> str:
-        gigabytes = NODES * sum(shapes.LAYERS) / 1e9
-        fast = saved.median("gigabit", name, "cold, CPU seconds per GB")
-        slow = saved.median("rollouts", f"slow-{name}", "cold, CPU seconds of all mirrors") / gigabytes
-        return f"{fast:.0f} to {slow:.0f}"
-
-    roll_outs = ("gigabit", ""), ("rollouts", "slow-"), ("rollouts", "fast-")
-    ours, spegel = (
-        max(max(saved.values(benchmark, case + one, "peak MiB")) for benchmark, case in roll_outs)
-        for one in ("ours", "spegel")
-    )
-    return (
-        f"To copy an image from a peer, the mirror uses {min(ratios):.1f} to {max(ratios):.1f} times as much "
-        "CPU time as Spegel. The ratio depends on the network, and on how many nodes pull at once. "
-        f"For a new image, a mirror uses {new_image('ours')} CPU seconds per GB: least with the fast "
-        f"registry, and most with the slow registry. Spegel uses only {new_image('spegel')} seconds per GB, "
-        "because a new image goes straight from the registry to containerd. In a roll-out, a mirror's "
-        f"resident memory peaks at {ours:.0f} MiB, and Spegel's at {spegel:.0f} MiB."
+        f"In {len(copies)} more runs with three nodes, the registry sent a median of {median(copies):.2f} "
+        f"copies, and at most {max(copies):.2f}."
     )
 
 
 PARAGRAPHS: dict[str, Callable[[Results], str]] = {
-    "gain": gain,
-    "overhead": overhead,
+    "gain": summary.gain,
+    "one_holder": summary.one_holder,
+    "overhead": summary.overhead,
+    "first_herds": first_herds,
     "origin": Results.origin,
 }
 """`origin` names the release and the machine of the figures above it, so it comes last on its page."""

@@ -88,3 +88,19 @@ def test_a_table_names_each_release_machine_and_interpreter_that_it_shows(tmp_pa
         "`a` measured spegel-gossip 1.0 with another build of Python than the image's (CPUs: 2 x Old). "
         "`b` measured spegel-gossip 2.0 with the image's Python (CPUs: 2 x New)."
     )
+
+
+def test_a_benchmark_that_was_partly_run_again_names_the_parts_of_each_release(tmp_path):
+    releases = {"cold-ours": "0.10.0", "cold-spegel": "0.10.0", "held-ours": "0.10.0", "held-spegel": "0.9.0"}
+    common = {"machine": "CPU", "interpreter": "Python", "figures": {"s": 1}}
+    parts = {part: common | {"release": release} for part, release in releases.items()}
+    (tmp_path / "a.json").write_text(json.dumps(parts))
+    results = importlib.import_module("benchmarks.saved").Results(tmp_path)
+    for part in parts:
+        results.median("a", part, "s")
+
+    assert results.releases() == ["0.9.0", "0.10.0"]
+    assert results.origin() == (
+        "`a` (`held-spegel`) measured spegel-gossip 0.9.0 with Python (CPUs: CPU). "
+        "`a` (`cold`, `held-ours`) measured spegel-gossip 0.10.0 with Python (CPUs: CPU)."
+    )

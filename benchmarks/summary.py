@@ -1,0 +1,145 @@
+"""The figures in the README: five rows that are a fair sample, and the sentences around them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+
+from benchmarks import shapes
+from benchmarks.cells import timed
+from benchmarks.chart import CONTESTANTS
+from benchmarks.rollouts import NODES
+from benchmarks.saved import Results, listed
+
+COPIES = "registry copies"
+HERDS = ("two", "three", "four")
+SLOW_NODES = {"small_image_first": "Six nodes pull 28 MB.", "large_layers_first": "Four nodes pull 60 MB."}
+"""The cases of `uneven` in which a slow node delays a short pull, which costs most in proportion."""
+
+
+def _cells(saved: Results, benchmark: str, case: str, seconds: str, copies: str) -> list[str]:
+    return [timed(saved, benchmark, f"{case}-{one}", seconds, copies) for one in CONTESTANTS]
+
+
+def _worst(benchmark: str, cases: Iterable[str]) -> str:
+    """Return the case in which the mirror takes longest, relative to no mirror."""
+
+    def ratio(case: str) -> float:
+        ours, none = (
+            Results().median(benchmark, f"{case}-{one}", "seconds") for one in ("ours", "no_mirror")
+        )
+        return ours / none
+
+    return max(cases, key=ratio)
+
+
+def _slow_registry(saved: Results) -> list[str]:
+    title = "**A slow registry,** with 25 Mbit/s in total. Four nodes pull a new image of 80 MB."
+    return [title, *_cells(saved, "rollouts", "slow", "cold, seconds", "cold, copies")]
+
+
+def _far_registry(saved: Results) -> list[str]:
+    title = (
+        "**A far registry,** 80 ms away. One node pulls an image of 16 MB that a peer has. Spegel skips the "
+        "registry's checks, and so does [the policy `cluster`](docs/tasks/policies.md)."
+    )
+    names = "held, seconds", "held, copies"
+    *others, ours = _cells(saved, "far", "pulls_80", *names)
+    return [title, *others, f"{ours}; with `cluster`, {timed(saved, 'far', 'pulls_80-cluster', *names)}"]
+
+
+def _fast_registry(saved: Results) -> list[str]:
+    case = _worst("herds", HERDS)
+    title = f"**A fast registry.** {case.capitalize()} nodes pull a new image of 80 MB over 200 Mbit/s links."
+    return [title, *_cells(saved, "herds", case, "seconds", COPIES)]
+
+
+def _slow_node(saved: Results) -> list[str]:
+    case = _worst("uneven", SLOW_NODES)
+    title = (
+        f"**A slow node.** {SLOW_NODES[case]} The node that starts first has a tenth of the others' "
+        "bandwidth, and only the others are timed."
+    )
+    return [title, *_cells(saved, "uneven", case, "seconds", COPIES)]
+
+
+def _rolling_update(saved: Results) -> list[str]:
+    title = (
+        "**A rolling update** with a fast registry and warm updates. Four nodes with slow links and disks "
+        "take turns to pull a 12 MB update. The result is the sum of their pull times."
+    )
+    return [title, *_cells(saved, "updates", "one_by_one", "wait, seconds", "copies")]
+
+
+ROWS = (_slow_registry, _far_registry, _fast_registry, _slow_node, _rolling_update)
+
+
+def _holder_sentence(saved: Results) -> str:
+    none, spegel, ours = (saved.median("herds", f"one_holder-{one}", "seconds") for one in CONTESTANTS)
+    return (
+        f"If one node has the image and three pull it over 200 Mbit/s links, they take {ours:.1f} s, or "
+        f"{ours / spegel:.0%} of Spegel's {spegel:.1f} s. From a fast registry, they take {none:.1f} s."
+    )
+
+
+def one_holder(saved: Results) -> str:
+    """Also names the releases that the rows above have measured."""
+    releases = [_releases_in(figures) for figures in (*ROWS, _holder_sentence)]
+    if all(one == releases[0] for one in releases):
+        origin = f"These times were measured with {_named(releases[0])}."
+    else:
+        origin = (
+            f"That was measured with {_named(releases[-1])}, and the table's rows, from top to bottom, with "
+            f"{listed('/'.join(one) for one in releases[:-1])}."
+        )
+    return f"{_holder_sentence(saved)} {origin}"
+
+
+def _releases_in(figures: Callable[[Results], object]) -> list[str]:
+    figures(saved := Results())
+    return saved.releases()
+
+
+def _named(releases: Sequence[str]) -> str:
+    return f"{'release' if len(releases) == 1 else 'releases'} {listed(releases)}"
+
+
+def gain(saved: Results) -> str:
+    none, _, ours = (saved.median("rollouts", f"slow-{one}", "cold, seconds") for one in CONTESTANTS)
+    return (
+        f"From a slow registry, four nodes pull a new image in **{ours:.0f} s, against {none:.0f} s** "
+        "with no mirror ([results](#results))."
+    )
+
+
+def overhead(_page: Results) -> str:
+    saved = Results()
+    reader = "CPU seconds per GB of the median reader"
+    ratios = [
+        saved.median(benchmark, f"{case}ours", name) / saved.median(benchmark, f"{case}spegel", name)
+        for benchmark, case, name in (
+            ("gigabit", "", "held, CPU seconds per GB"),
+            ("cost", "large-", reader),
+            ("cost", "warm-", reader),
+        )
+    ]
+
+    def new_image(name: str) -> str:
+        gigabytes = NODES * sum(shapes.LAYERS) / 1e9
+        fast = saved.median("gigabit", name, "cold, CPU seconds per GB")
+        slow = saved.median("rollouts", f"slow-{name}", "cold, CPU seconds of all mirrors") / gigabytes
+        return f"{fast:.0f} to {slow:.0f}"
+
+    roll_outs = ("gigabit", ""), ("rollouts", "slow-"), ("rollouts", "fast-")
+    ours, spegel = (
+        max(max(saved.values(benchmark, case + one, "peak MiB")) for benchmark, case in roll_outs)
+        for one in ("ours", "spegel")
+    )
+    return (
+        f"To copy an image from a peer, the mirror uses {min(ratios):.1f} to {max(ratios):.1f} times as much "
+        "CPU time as Spegel. The ratio depends on the network, and on how many nodes pull at once. "
+        f"For a new image, a mirror uses {new_image('ours')} CPU seconds per GB: least with the fast "
+        f"registry, and most with the slow registry. Spegel uses only {new_image('spegel')} seconds per GB, "
+        "because a new image goes straight from the registry to containerd. In a roll-out, a mirror's "
+        f"resident memory peaks at {ours:.0f} MiB, and Spegel's at {spegel:.0f} MiB. "
+        f"These costs were measured with {_named(saved.releases())}."
+    )
