@@ -1,6 +1,7 @@
 """A corrupt blob on a holder fails one pull, and the next pull succeeds from another source."""
 
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -97,6 +98,31 @@ def test_an_immediate_retry_succeeds(lab: Lab) -> None:
         attempts.append([kubelet.pull(c, reference).image_id is not None for _ in range(2)])
 
     assert attempts == [[False, True]] * 3
+
+
+@pytest.mark.matrix
+def test_a_spoiled_download_from_the_registry_costs_one_more_copy_and_no_blame(lab: Lab) -> None:
+    image = images.image(708, [10 * images.MIB])
+    reference = lab.registry.push(image, "team/spoiled", "v1")
+    stored = lab.registry.blob_path(image.blobs[1].digest)
+    kubelet.enable_cri(lab.nodes)
+    lab.start_nodes()
+    lab.nodes[0].wait_settled()
+
+    def pull_everywhere() -> list[bool]:
+        with ThreadPoolExecutor() as pool:
+            return list(pool.map(lambda node: kubelet.pull(node, reference).image_id is not None, lab.nodes))
+
+    right = stored.read_bytes()
+    stored.write_bytes(right[:-1] + bytes([right[-1] ^ 1]))
+    assert pull_everywhere() == [False] * 3
+    stored.write_bytes(right)
+    assert pull_everywhere() == [True] * 3
+
+    assert round(lab.registry.blob_bytes(image) / len(right)) == 2
+    findings = [one for node in lab.nodes for one in node.admin("/findings")["findings"]]
+    summaries = {one["summary"] for one in findings if one["check"] == "wrong-blobs"}
+    assert summaries == {"no corrupt blobs received recently"}
 
 
 def test_a_leftover_corrupt_ingest_is_aborted(lab: Lab) -> None:

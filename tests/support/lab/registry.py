@@ -176,6 +176,10 @@ class Registry:
         """Remove a tag and keep its manifest."""
         shutil.rmtree(self._storage / f"docker/registry/v2/repositories/{repository}/_manifests/tags/{tag}")
 
+    def blob_path(self, digest: str) -> Path:
+        encoded = digest.partition(":")[2]
+        return self._storage / f"docker/registry/v2/blobs/sha256/{encoded[:2]}/{encoded}/data"
+
     def requests(self, *, client: str | None = None) -> Sequence[Request]:
         """Return the requests since the last `forget`, except pushes, optionally for one client address."""
         with self.log.open("rb") as log:
