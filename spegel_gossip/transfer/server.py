@@ -120,7 +120,7 @@ class TransferServer:
         except _RefusedError as exc:
             raise _RefusedError(exc.status, exc.outcome, relayed) from exc
         try:
-            if not await self._checker.may_send(digest, source, is_suspected=True):
+            if is_committed(source) and not await self._checker.may_send(digest, source, is_suspected=True):
                 raise _RefusedError(404, "miss")
         finally:
             await source.aclose()

@@ -121,8 +121,9 @@ def _is_strings(value: object) -> bool:
 
 
 def _is_client(value: object) -> bool:
-    entries = value if isinstance(value, list) else [value]
-    return all(isinstance(one, str) or (_is_strings(one) and len(one) == 2) for one in entries)
+    if not isinstance(value, list):
+        return isinstance(value, str)
+    return all(isinstance(one, str) or (_is_strings(one) and len(one) == 2) for one in value)
 
 
 def _is_headers(value: object) -> bool:
