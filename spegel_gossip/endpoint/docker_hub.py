@@ -7,7 +7,7 @@ each cache a `HEAD` for the manifest. Docker Hub does not count those, even if a
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from itertools import takewhile
 from typing import Final, NamedTuple
@@ -24,7 +24,6 @@ from spegel_gossip.probes.results import (
     NO_RESULT,
     TEST_TIMEOUT,
     Contact,
-    EndpointsOf,
     ProbeKind,
     ProbeOutcome,
     ProbeResult,
@@ -42,7 +41,10 @@ class _HubVerdict(NamedTuple):
 
 
 class DockerHub:
-    def __init__(self, probes: ProbeRunner, endpoints_of: EndpointsOf) -> None:
+    def __init__(
+        self, probes: ProbeRunner, endpoints_of: Callable[[str], Awaitable[Sequence[RegistryEndpoint] | None]]
+    ) -> None:
+        """`endpoints_of` returns a registry's hosts after this mirror, or None if they are unknown."""
         self._probes = probes
         self._endpoints_of = endpoints_of
         self._verdicts: BoundedTable[str, _HubVerdict] = BoundedTable(MAX_PROBED_REPOSITORIES)
@@ -57,6 +59,8 @@ class DockerHub:
         `ns` is the pod's spelling of the registry, by which containerd chooses its hosts.
         """
         hosts = await self._endpoints_of(ns)
+        if hosts is None:
+            return False
         if not hosts or is_docker_hub(hosts[0]):
             return True
         was_redirected = self._probes.latest_result(manifest.registry).is_from_docker_hub

@@ -38,10 +38,14 @@ class RegistryProber:
         self._view_of = view_of
 
     async def endpoints_of(self, registry: str) -> Sequence[RegistryEndpoint]:
+        return await self.known_endpoints_of(registry) or ()
+
+    async def known_endpoints_of(self, registry: str) -> Sequence[RegistryEndpoint] | None:
+        """Return None if the registry's hosts.toml is unreadable, and so may list any host."""
         try:
             return (await self._view(registry)).endpoints
         except (OSError, ValueError):
-            return ()
+            return None
 
     async def _view(self, registry: str) -> RuntimeView:
         return await run_in_thread(self._view_of, registry, abandon_on_cancel=True)

@@ -59,6 +59,7 @@ class Hosts:
         ("docker.io", f'{MIRROR}{CACHE}capabilities = ["pull"]', "docker.io", False),
         ("docker.io", f'{MIRROR}{CACHE}capabilities = ["push"]', "docker.io", True),
         ("docker.io", MIRROR + CACHE, "registry-1.docker.io", True),
+        ("own.test", f"unreadable = {'[' * 200}{']' * 200}\n{MIRROR}", "own.test", False),
         ("_default", MIRROR + CACHE, "registry-1.docker.io", False),
         ("hub.test", f'server = "https://Registry-1.Docker.io.:443"\n{MIRROR}', "hub.test", True),
         ("hub.test", f'{MIRROR}[host."https://registry-1.docker.io"]', "hub.test", True),
@@ -70,7 +71,7 @@ async def test_the_host_decides_and_not_the_name(tmp_path, folder, text, ns, is_
     path = PullPath(
         hosts_dirs=[tmp_path], mirror=Address("127.0.0.1", 29500), containerd_address=tmp_path / "none"
     )
-    docker_hub = DockerHub(Hosts({AT_CACHE: FOUND}), path.prober.endpoints_of)
+    docker_hub = DockerHub(Hosts({AT_CACHE: FOUND}), path.prober.known_endpoints_of)
 
     assert await docker_hub.would_respond(MANIFEST, ns=ns, may_probe=False) == is_counted
 
