@@ -5,13 +5,23 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TypeAlias
 
+import pytest
+
 from fakes.blob_sources import Ending
 from fakes.holders import RawAnswer, ScriptedHolder
 from fakes.memory_store import MemoryStore
+from integration.transfer.swarms import PATIENT
 from spegel_gossip.interfaces.content import ContentStore
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.interfaces.transfer import BlobStream
 from spegel_gossip.net.splice.delivery import Delivery
+from spegel_gossip.transfer.config import TransferConfig
+
+for_each_ending = pytest.mark.parametrize(
+    ("ending", "config"),
+    [pytest.param(one, TransferConfig() if one is Ending.STALL else PATIENT, id=one.name) for one in Ending],
+)
+"""Runs a test with each way in which a response can end. Only a stall needs short timeouts."""
 
 Blob: TypeAlias = Callable[[int], bytes]
 ServeStore: TypeAlias = Callable[[str, ContentStore], Awaitable[Peer]]

@@ -10,6 +10,7 @@ import trio
 
 from fakes.holders import RawAnswer, ScriptedHolder, TableRouter
 from integration.routing.lookup.nodes import Nodes
+from integration.transfer.swarms import PATIENT
 from lab.ports import free_port
 from spegel_gossip.interfaces.content import ContentStore
 from spegel_gossip.interfaces.routing import Peer
@@ -64,8 +65,8 @@ def router() -> TableRouter:
 
 @pytest.fixture
 def config() -> TransferConfig:
-    # A stall is what a node takes for one: less, and a healthy holder that shares the loop is blamed.
-    return TransferConfig(first_byte_timeout=1.0)
+    """Timeouts that a healthy holder meets on a busy machine too."""
+    return PATIENT
 
 
 @pytest.fixture

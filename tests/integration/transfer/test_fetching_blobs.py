@@ -7,7 +7,8 @@ import pytest
 from fakes.blob_sources import Ending
 from fakes.holders import RawAnswer, TableRouter
 from fakes.memory_store import MemoryStore
-from integration.transfer.bench import Blob, Consume, ScriptHolder, ServeStore, holding
+from integration.transfer.bench import Blob, Consume, ScriptHolder, ServeStore, for_each_ending, holding
+from integration.transfer.swarms import PATIENT
 from spegel_gossip.errors import Explanation
 from spegel_gossip.interfaces.content import Availability
 from spegel_gossip.interfaces.routing import (
@@ -20,6 +21,7 @@ from spegel_gossip.interfaces.transfer import BlobFetcher
 from spegel_gossip.net.splice.delivery import Delivery, EndReason
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidRangeError
+from spegel_gossip.transfer.config import TransferConfig
 from spegel_gossip.transfer.fetcher import PeerBlobFetcher
 from spegel_gossip.transfer.peers import Peers
 
@@ -210,7 +212,13 @@ WRONG_ANSWERS: Mapping[str, RawAnswer | None] = {
 }
 
 
-@pytest.mark.parametrize("wrong", WRONG_ANSWERS)
+@pytest.mark.parametrize(
+    ("wrong", "config"),
+    [
+        pytest.param(name, TransferConfig() if name == "silence" else PATIENT, id=name)
+        for name in WRONG_ANSWERS
+    ],
+)
 async def test_after_a_useless_answer_the_next_holder_is_asked(
     wrong: str,
     fetcher: PeerBlobFetcher,
@@ -270,7 +278,7 @@ async def test_a_second_holder_that_does_not_resume_exactly_is_skipped(
     assert "range: bytes=1000-" in second.requests[0].lower()
 
 
-@pytest.mark.parametrize("ending", list(Ending))
+@for_each_ending
 @pytest.mark.parametrize("given", [0, 1, 700_000])
 async def test_a_source_that_dies_in_the_middle_is_replaced_within_the_same_body(
     ending: Ending,

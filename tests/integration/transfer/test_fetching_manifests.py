@@ -71,6 +71,7 @@ async def test_a_large_manifest_arrives(
     ],
     ids=["other bytes", "short", "empty", "ends", "resets", "stalls", "too large", "miss", "silent"],
 )
+@pytest.mark.usefixtures("virtual_time")
 async def test_an_invalid_manifest_fails_over_to_the_next_holder(
     wrong: RawAnswer | None,
     fetcher: PeerBlobFetcher,

@@ -64,6 +64,7 @@ async def test_a_holder_that_stalls_in_the_middle_of_a_blob_is_skipped_by_the_ne
     assert len(stalling.requests) == 1
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_a_slow_source_is_better_than_none(
     fetcher: PeerBlobFetcher,
     router: TableRouter,

@@ -11,7 +11,7 @@ from fakes.blob_sources import Ending
 from fakes.holders import RawAnswer, TableRouter
 from fakes.http_client import HttpClient
 from fakes.memory_store import MemoryStore
-from integration.transfer.bench import Blob, ScriptHolder, ServeStore
+from integration.transfer.bench import Blob, ScriptHolder, ServeStore, for_each_ending
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.http.connection import Exchange
 from spegel_gossip.net.http.server import HttpServer
@@ -63,7 +63,7 @@ async def download(port: int, digest: Digest) -> tuple[bytes, bool]:
     return reply.body, reply.is_cut
 
 
-@pytest.mark.parametrize("ending", list(Ending))
+@for_each_ending
 async def test_a_pull_outlives_the_death_of_its_source(
     ending: Ending,
     mirror: Mirror,
@@ -94,7 +94,7 @@ async def test_one_connection_carries_blob_after_blob(
     assert bodies == [blob(SIZE), blob(1), blob(70_000)]
 
 
-@pytest.mark.parametrize("ending", list(Ending))
+@for_each_ending
 async def test_when_every_source_died_the_client_reads_an_end_short_of_the_length(
     ending: Ending, mirror: Mirror, router: TableRouter, script_holder: ScriptHolder, blob: Blob
 ) -> None:
