@@ -93,10 +93,12 @@ class _Evidence:
         if self.reached - {DEFAULT_FOLDER}:
             return Check.PULL.ok(proven + (f"; not proven for {format_names([*doubts])}" if doubts else ""))
         reasons = [f"{name}: {why}" for name, why in doubts.items()] or [_NO_IMAGE]
+        unproven = "not proven that pulls reach a registry"
         return Check.PULL.warn(
-            "; ".join(["not proven that pulls reach a registry", *reasons])
+            "; ".join([unproven, *reasons])
             + (f"; the fallback in {DEFAULT_FOLDER} works" if self.reached else ""),
             "start a pod with a new image to be sure, unless the cluster is air-gapped",
+            cause=unproven,
         )
 
 

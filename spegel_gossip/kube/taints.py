@@ -35,6 +35,9 @@ _NODES: Final = "/api/v1/nodes"
 REMOVED_EVENT: Final = "StartupTaintRemoved"
 """The reason of the Node's event, from which `kubectl spegel-gossip why` learns that a pod waited."""
 
+KEY_ANNOTATION: Final = "spegel-gossip/taint"
+"""The annotation of that event that has the taint's key."""
+
 
 @dataclass(frozen=True, slots=True)
 class NodeChanged:
@@ -89,7 +92,7 @@ class StartupTaint:
     def _report_removal(self, node: str, removed_at: float, pool: PoolManager | None) -> None:
         timestamp = f"{datetime.fromtimestamp(removed_at, UTC):%Y-%m-%dT%H:%M:%SZ}"
         event = {
-            "metadata": {"generateName": "spegel-gossip-"},
+            "metadata": {"generateName": "spegel-gossip-", "annotations": {KEY_ANNOTATION: self.key}},
             # As in the kubelet's events, the UID is the name, by which `kubectl describe node` finds them.
             "involvedObject": {"apiVersion": "v1", "kind": "Node", "name": node, "uid": node},
             "type": "Normal",

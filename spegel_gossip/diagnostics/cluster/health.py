@@ -22,7 +22,6 @@ MANY_EARLY_BYTES: Final = 100_000_000
 """Early bytes per new node that are worth a warning. The mirror's own image is always early."""
 
 _SEVERITY: Final = {"ok": 0, "warn": 1, "fail": 2}
-_QUANTITY = re.compile(r"(?<![^\s(])\d+(?:\.\d+)?(?= )")
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,8 +161,7 @@ class HealthSummary:
         for affected in finding.about or [node]:
             levels[affected] = _worst([levels.get(affected, "ok"), finding.level])
         if finding.level != "ok":
-            # Counts and ages differ between nodes that have the same problem.
-            cause = finding.cause or _QUANTITY.sub("#", finding.summary)
+            cause = finding.cause or finding.summary
             self._groups[finding.check, finding.level, cause].setdefault(node, finding)
 
 

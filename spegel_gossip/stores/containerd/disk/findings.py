@@ -82,9 +82,11 @@ def _shortage(keeper: DiskKeeper) -> Iterator[Finding]:
             yield Check.LAYERS_KEPT.warn(
                 f"{_NOT_KEEPING}: {free}, less than --min-free-space {floor}",
                 "free up disk space, or lower --min-free-space",
+                cause="containerd's disk has less free space than --min-free-space",
             )
     elif floor.inode_headroom(disk) < 0:
         yield Check.LAYERS_KEPT.warn(
             f"{_NOT_KEEPING}: containerd's disk has {disk.free_inodes:,} of {disk.inodes:,} inodes free",
             "free up inodes, or lower --min-free-space",
+            cause="containerd's disk has too few free inodes",
         )

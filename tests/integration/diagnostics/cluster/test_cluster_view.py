@@ -143,9 +143,10 @@ async def test_new_nodes_that_pull_most_bytes_before_their_mirrors_warn(
     assert (f"new nodes pulled {2 * early} MB" in out) == ("startupTaint.addToNewNodes" in out) == warns
 
 
-async def test_findings_that_differ_only_in_quantities_are_grouped(cluster):
+async def test_findings_are_grouped_by_their_cause_whatever_their_quantities(cluster):
     for name, registry, age in [("n2", "10.0.0.1", 3), ("n3", "10.0.0.1", 41), ("n4", "10.0.0.2", 3)]:
-        await cluster.add(name, status=reporting("registry", "warn", f"{registry} is down ({age} s ago)"))
+        cause = f"{registry} is down"
+        await cluster.add(name, status=reporting("registry", "warn", f"{cause} ({age} s ago)", cause))
 
     assert [nodes for *_, nodes in problems(await cluster.view().findings({}))] == [["n2", "n3"], ["n4"]]
 
