@@ -13,8 +13,12 @@ eviction    compares the mirror's disk floor with the kubelets' thresholds; the 
 image_collection  the warnings about those thresholds that remove images
 why         `why POD`
 kubelet     reads the kubelet's account of a pod's pulls from its status and events
-refusals    reads a registry's refusal from the error in that account
-diagnosis   combines that account with the mirror's
+mirror_account  reads the mirror's account from its JSON
+diagnosis   combines those accounts, and explains a slow pull
+failure     ranks the evidence about a failed pull
+causes      the table of the causes of a failed pull
+pull_error  splits the kubelet's error into its parts
+pod_login   says what login a pod has for an image
 dashboard   `dashboard`
 releases    finds the releases and their pods
 kubectl     runs kubectl, and explains its failures

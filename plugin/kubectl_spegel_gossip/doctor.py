@@ -56,8 +56,6 @@ MAX_LISTED: Final = 10
 _LEVELS: Final = ("ok", "warn", "fail")
 _GZIP_MAGIC: Final = b"\x1f\x8b"
 _JSON_REPORT: Final = re.compile(rb"^\{\n.*?^\}\n", re.MULTILINE | re.DOTALL)
-_WROTE_BUNDLE: Final = re.compile(rb"^wrote the bundle.*\n?", re.MULTILINE)
-"""The pod does not know where the bundle goes, so the plugin prints this line itself."""
 
 
 def doctor(
@@ -404,14 +402,12 @@ def _write_bundle(target: Target, name: str, arguments: Sequence[str], *, as_jso
     added = _added_findings(target, outcome.node)
     with redirect_stdout(report_stream):
         _print_bundle_report(outcome.stderr, added, as_json=as_json)
-    written = "the bundle" if is_piped else name
-    print_line(f"wrote {written} for node {outcome.node}; review its contents before you share it", err=True)
+    print_line(f"wrote {'the bundle' if is_piped else name} for node {outcome.node}", err=True)
     return 1 if _has_failure(added) else outcome.code
 
 
-def _print_bundle_report(stderr: bytes, added: Sequence[Json], *, as_json: bool) -> None:
+def _print_bundle_report(report: bytes, added: Sequence[Json], *, as_json: bool) -> None:
     """Print the report from the pod's standard error, which may have warnings too."""
-    report = _WROTE_BUNDLE.sub(b"", stderr)
     if not as_json:
         session.write(sys.stdout.buffer, session.local_hints(report))
         _print_findings(added)

@@ -13,6 +13,7 @@ from enum import StrEnum
 from typing import Final
 
 from kubectl_spegel_gossip.kubectl import Json, unix_time
+from kubectl_spegel_gossip.pull_secrets import full_name
 
 EVENT_TTL: Final = 3600.0
 """Seconds for which an API server keeps events by default."""
@@ -34,9 +35,22 @@ _PULL_ERRORS: Final = frozenset(
 _AFTER_PULL = re.compile(r"CrashLoopBackOff|(?:Create|Run)Container\w*Error|\w+HookError")
 """The reasons for which a container waits although it has its image."""
 
+_SANDBOX_IMAGE = re.compile(r'failed to (?:get sandbox|pull) image "([^"]+)": (.*)', re.DOTALL)
+_STATUS_KINDS: Final = ("initContainerStatuses", "containerStatuses", "ephemeralContainerStatuses")
 _COMBINED: Final = "(combined from similar events)"
 _SECRET_NAMES = re.compile(r"pull secrets \(([^)]*)\)")
 _ERROR_EVENTS: Final = frozenset({"Failed", "InspectFailed", "ErrImageNeverPull"})
+_NO_OBSTACLES: Final = frozenset(
+    {
+        "FailedScheduling",
+        "FailedToRetrieveImagePullSecret",
+        "DNSConfigForming",
+        "MissingClusterDNS",
+        "SandboxChanged",
+    }
+)
+"""The events that neither keep a pod waiting on its node, nor show that it has got further."""
+
 _PULLED_IN = re.compile(r'" in (\S+) \((\S+) including waiting\)(?:\. Image size: (\d{1,20}))?')
 _GO_DURATION = re.compile(r"(\d{1,20}(?:\.\d{1,20})?)(h|ms|m|s)")
 _SECONDS: Final = {"h": 3600.0, "m": 60.0, "s": 1.0, "ms": 0.001}
@@ -70,6 +84,9 @@ class KubeletPull:
     containers: Sequence[str]
     image_id: str = ""
     """The image's name with its digest, once a container has been created from it."""
+
+    is_sandbox: bool = False
+    """Whether this is containerd's `pause` image, which is listed only if its pull keeps the pod waiting."""
 
     state: PullState = PullState.WAITING
     began_at: float | None = None
@@ -110,7 +127,59 @@ def pulls_of(pod: Json, events: Sequence[Json]) -> list[KubeletPull]:
     for kind in ("initContainers", "containers", "ephemeralContainers"):
         for container in spec.get(kind, []):
             users.setdefault(container["image"], []).append(container["name"])
-    return [_pull(pod, KubeletPull(image=image, containers=names), own) for image, names in users.items()]
+    pulls = [_pull(pod, KubeletPull(image=image, containers=names), own) for image, names in users.items()]
+    obstacle = _obstacle(pod, own)
+    if obstacle and (sandbox := _SANDBOX_IMAGE.search(obstacle["message"])):
+        failed = KubeletPull(
+            image=sandbox[1],
+            containers=[],
+            is_sandbox=True,
+            state=PullState.FAILED,
+            began_at=_first_at(obstacle),
+            failures=obstacle.get("count") or 1,
+            error=_cause(sandbox[2]),
+        )
+        return [failed, *pulls]
+    return pulls
+
+
+def other_wait(pod: Json, events: Sequence[Json]) -> str:
+    """Quote what keeps a pod from starting although it does not wait for an image, if anything does."""
+    status = pod["status"]
+    if status.get("phase") == "Failed" and status.get("reason"):
+        return _quoted(status)
+    if status.get("phase") != "Pending":
+        return ""
+    if obstacle := _obstacle(pod, _own_events(pod, events)):
+        return _quoted(obstacle)
+    for kind, noun in (("initContainerStatuses", "init container"), ("containerStatuses", "container")):
+        sidecars = {one["name"] for one in pod["spec"].get("initContainers", []) if one.get("restartPolicy")}
+        for one in status.get(kind, []):
+            state = one["state"]
+            if state.get("waiting", {}).get("message"):
+                return f"{noun} {one['name']}: {_quoted(state['waiting'])}"
+            is_done = state.get("terminated", {}).get("exitCode") == 0
+            is_ready = one["name"] in sidecars and one.get("started")
+            if kind == "initContainerStatuses" and "waiting" not in state and not (is_done or is_ready):
+                return f"{noun} {one['name']} has not {'started' if one['name'] in sidecars else 'completed'}"
+    return ""
+
+
+def _quoted(report: Json) -> str:
+    return ": ".join(filter(None, [report.get("reason"), report.get("message")]))
+
+
+def _obstacle(pod: Json, events: Sequence[Json]) -> Json | None:
+    """Return the kubelet's latest warning about a pod that has no sandbox, such as one about a volume."""
+    conditions = {one["type"]: one["status"] for one in pod["status"].get("conditions", [])}
+    has_sandbox = conditions.get("PodReadyToStartContainers") == "True"
+    if has_sandbox or pod["status"].get("phase") not in {"Pending", "Running"}:
+        return None
+    # That condition can lag, or be turned off. So a later pull or start also shows that the sandbox exists.
+    of_kubelet = [one for one in events if one.get("reason") not in _NO_OBSTACLES]
+    latest = max(reversed(of_kubelet), key=_last_at, default=None)
+    is_obstacle = latest and latest.get("type") == "Warning" and not latest["involvedObject"].get("fieldPath")
+    return latest if is_obstacle else None
 
 
 def missing_pull_secrets(pod: Json, events: Sequence[Json]) -> list[str]:
@@ -133,10 +202,8 @@ def _own_events(pod: Json, events: Sequence[Json]) -> list[Json]:
 
 
 def _pull(pod: Json, pull: KubeletPull, pod_events: Sequence[Json]) -> KubeletPull:
-    kinds = ("initContainerStatuses", "containerStatuses", "ephemeralContainerStatuses")
-    statuses = [
-        one for kind in kinds for one in pod["status"].get(kind, []) if one["name"] in pull.containers
-    ]
+    every_status = [one for kind in _STATUS_KINDS for one in pod["status"].get(kind, [])]
+    statuses = [one for one in every_status if one["name"] in pull.containers]
     events = [one for one in pod_events if f'"{pull.image}"' in one.get("message", "")]
     errors = [one for one in events if one.get("reason") in _ERROR_EVENTS]
     pull = replace(
@@ -146,8 +213,9 @@ def _pull(pod: Json, pull: KubeletPull, pod_events: Sequence[Json]) -> KubeletPu
         failures=sum(one.get("count") or 1 for one in errors),
         error=_cause(max(errors, key=_last_at)["message"]) if errors else "",
     )
-    if stuck := next((one for one in statuses if _waits_for(one) in _PULL_ERRORS), None):
-        return _failed(pull, stuck)
+    for status in every_status:
+        if _waits_for(status) in _PULL_ERRORS and _awaited_image(pod, status, pod_events) == pull.image:
+            return _failed(pull, status)
     started_at = min((at for one in statuses for at in _run_times(one, "startedAt")), default=None)
     if started_at is not None and any(one.get("restartCount") for one in statuses):
         # A restart pulls again, and its events may be the only ones that got through.
@@ -174,6 +242,22 @@ def _pull(pod: Json, pull: KubeletPull, pod_events: Sequence[Json]) -> KubeletPu
         return _estimated(pull, events, began_at=pull.began_at, started_at=started_at)
     began_at = unix_time(pod["status"].get("startTime") or pod["metadata"]["creationTimestamp"])
     return replace(pull, state=PullState.UNKNOWN, began_at=began_at, ended_at=started_at)
+
+
+def _awaited_image(pod: Json, status: Json, events: Sequence[Json]) -> str:
+    """Return the image whose error a container's status shows. That may be one of its volumes."""
+    spec = pod["spec"]
+    kinds = ("initContainers", "containers", "ephemeralContainers")
+    container = next(one for kind in kinds for one in spec.get(kind, []) if one["name"] == status["name"])
+    mounted = {one["name"] for one in container.get("volumeMounts", [])}
+    volumes = [one for one in spec.get("volumes", []) if "image" in one and one["name"] in mounted]
+    images: list[str] = [container["image"], *(one["image"]["reference"] for one in volumes)]
+    errors = sorted((one for one in events if one.get("reason") in _ERROR_EVENTS), key=_last_at, reverse=True)
+    for report in (status["state"]["waiting"], *errors):
+        for image in images:
+            if any(f'"{name}"' in report.get("message", "") for name in (image, full_name(image))):
+                return image
+    return images[0]
 
 
 def _waits_for(status: Json) -> str:

@@ -37,7 +37,11 @@ Login = tuple[str, str]
 
 
 class SecretError(ValueError):
-    """The message continues a sentence that begins with the Secret's name."""
+    """`fact` continues a sentence that begins with the Secret's name."""
+
+    def __init__(self, fact: str, remedy: str) -> None:
+        super().__init__(f"{fact}: {remedy}")
+        self.fact = fact
 
 
 def read_logins(target: Target, name: str, image: str) -> bytes:
@@ -49,7 +53,7 @@ def read_logins(target: Target, name: str, image: str) -> bytes:
     try:
         secret = target.kubectl.secret(parts[2], namespace=namespace)
         if secret is None:
-            raise SecretError(f"does not exist: see `kubectl get secrets --namespace {namespace}`")  # noqa: TRY301
+            raise SecretError("does not exist", f"see `kubectl get secrets --namespace {namespace}`")  # noqa: TRY301
         logins = [{"username": user, "password": password} for user, password in logins_for(secret, image)]
     except SecretError as exc:
         raise click.ClickException(f"the Secret {name} {exc}") from None
@@ -68,18 +72,20 @@ def logins_for(secret: Json, image: str) -> list[Login]:
     Raises:
         SecretError: it would try none.
     """
-    keyring, repository = _keyring(secret), _repository_of(image)
+    keyring, repository = _keyring(secret), repository_of(image)
     # This order puts a longer path before a shorter one, and a name before a wildcard.
     keys = [key for key in sorted(keyring, reverse=True) if _matches(key, repository)]
     if not keys and repository.startswith(f"{_HUB}/") and _HUB_INDEX in keyring:
         keys = [_HUB_INDEX]
     if not keys:
-        raise SecretError(f"has no entry for {repository}, but {_listed(keyring)}: add one, or give another")
+        raise SecretError(
+            f"has no entry for {repository}, but {_listed(keyring)}", "add one, or give another"
+        )
     logins = [login for key in keys for login in keyring[key] if login[0]]
     if not logins:
         raise SecretError(
-            f"has no username for {repository}, and the kubelet uses neither tokens nor credential helpers: "
-            "create it with `kubectl create secret docker-registry`"
+            f"has no username for {repository}, and the kubelet uses neither tokens nor credential helpers",
+            "create it with `kubectl create secret docker-registry`",
         )
     return list(dict.fromkeys(logins))
 
@@ -94,8 +100,8 @@ def _keyring(secret: Json) -> dict[str, list[Login]]:
     """Return the logins by host and path. One invalid entry spoils the Secret for the kubelet too."""
     if (data_key := _DATA_KEYS.get(secret.get("type", ""))) is None:
         raise SecretError(
-            f"has the type {secret.get('type')}, which the kubelet ignores: create it with "
-            "`kubectl create secret docker-registry`"
+            f"has the type {secret.get('type')}, which the kubelet ignores",
+            "create it with `kubectl create secret docker-registry`",
         )
     try:
         entries = json.loads(base64.b64decode(secret["data"][data_key]).decode(errors="replace"))
@@ -103,14 +109,14 @@ def _keyring(secret: Json) -> dict[str, list[Login]]:
             entries = _field(entries, "auths") or {}
         items = list(entries.items())
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
-        raise SecretError(f"has no Docker config in {data_key}: create it again") from None
+        raise SecretError(f"has no Docker config in {data_key}", "create it again") from None
     keyring: dict[str, list[Login]] = {}
     for url, entry in items:
         try:
             keyring.setdefault(_key_of(url), []).append(_login_of(entry or {}))
         except (ValueError, AttributeError):
             raise SecretError(
-                f'has an invalid entry for {_key_of(url)}: its "auth" must be NAME:PASSWORD in base64'
+                f"has an invalid entry for {_key_of(url)}", 'its "auth" must be NAME:PASSWORD in base64'
             ) from None
     return keyring
 
@@ -137,7 +143,7 @@ def _key_of(url: str) -> str:
     return parts["host"] + ("" if path == "/" else path)
 
 
-def _repository_of(image: str) -> str:
+def repository_of(image: str) -> str:
     """Return an image's full name, without its tag or digest."""
     name = re.sub(r":[^/]*$", "", image.partition("@")[0])
     host, slash, path = name.partition("/")
@@ -146,6 +152,12 @@ def _repository_of(image: str) -> str:
     if host in {_HUB, _HUB_INDEX}:
         return f"{_HUB}/{path}" if "/" in path else f"{_HUB}/library/{path}"
     return f"{host}/{path}"
+
+
+def full_name(image: str) -> str:
+    """Return an image's name as containerd completes it."""
+    ending = re.search(r"(:[^/@]*)?(@.*)?$", image)
+    return repository_of(image) + ((ending and ending[0]) or ":latest")
 
 
 def _matches(key: str, repository: str) -> bool:

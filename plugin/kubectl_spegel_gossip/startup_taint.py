@@ -17,6 +17,7 @@ from kubectl_spegel_gossip.releases import Release, mirror_settings
 
 POLICY_ANNOTATION: Final = "spegel-gossip/taint-policy"
 REMOVED_EVENT: Final = "StartupTaintRemoved"
+KEY_ANNOTATION: Final = "spegel-gossip/taint"
 SLOT_DURATION: Final = 20
 DEFAULT_TIMEOUT: Final = 120.0
 
@@ -181,7 +182,7 @@ class TaintWait:
         return self.node_age + 1 >= min(timeouts, default=DEFAULT_TIMEOUT)
 
 
-def taint_wait(pod: Json, node: Json, node_events: Sequence[Json]) -> TaintWait:
+def taint_wait(pod: Json, node: Json, node_events: Sequence[Json], releases: Sequence[Release]) -> TaintWait:
     """Return for how long the startup taint alone kept a pod off its node.
 
     The scheduler does not name a taint. So this needs the event of the removal, just before the scheduling.
@@ -189,9 +190,12 @@ def taint_wait(pod: Json, node: Json, node_events: Sequence[Json]) -> TaintWait:
     placed_at = scheduled_at(pod)
     if placed_at is None:
         return TaintWait()
+    # The event of a mirror before 0.16.0 lacks the annotation.
+    usual_key = next((key for key, _ in filter(None, map(_removed_taint, releases))), "")
     waits = [TaintWait()]
     for event in (one for one in node_events if one.get("reason") == REMOVED_EVENT):
-        taint = {"key": event["message"].rpartition(" ")[2], "value": "true", "effect": "NoSchedule"}
+        key = event["metadata"].get("annotations", {}).get(KEY_ANNOTATION, usual_key)
+        taint = {"key": key, "value": "true", "effect": "NoSchedule"}
         removed_at = unix_time(event["firstTimestamp"])
         # Both times are rounded down, and the event's is taken after the removal.
         is_cause = -1 <= placed_at - removed_at <= GRACE

@@ -7,20 +7,16 @@ import difflib
 import time
 from collections.abc import Sequence
 from functools import partial
+from typing import Final
 
 import click
 
 from kubectl_spegel_gossip import session
-from kubectl_spegel_gossip.diagnosis import (
-    SLOW_SECONDS,
-    Diagnosis,
-    MirrorAccount,
-    describe_missing,
-    diagnose,
-    record_of,
-)
+from kubectl_spegel_gossip.causes import BY_CODE
+from kubectl_spegel_gossip.diagnosis import SLOW_SECONDS, Diagnosis, diagnose, record_of
 from kubectl_spegel_gossip.kubectl import ForbiddenError, Json, Kubectl, field_selector, unix_time
-from kubectl_spegel_gossip.kubelet import KubeletPull, PullState, missing_pull_secrets, pulls_of
+from kubectl_spegel_gossip.kubelet import KubeletPull, PullState, missing_pull_secrets, other_wait, pulls_of
+from kubectl_spegel_gossip.mirror_account import MirrorAccount
 from kubectl_spegel_gossip.output import (
     INDENT,
     PROGRAM,
@@ -31,9 +27,13 @@ from kubectl_spegel_gossip.output import (
     print_line,
     print_wrapped,
 )
+from kubectl_spegel_gossip.pod_login import SANDBOX_LOGIN, PodLogin, describe_missing, login_for
 from kubectl_spegel_gossip.releases import Mirror, NotInstalledError, Release, find_releases
 from kubectl_spegel_gossip.startup_taint import TaintWait, scheduled_at, taint_wait, tainted_nodes
 from kubectl_spegel_gossip.target import Target
+
+MAX_OTHER_MIRRORS: Final = 2
+"""Mirrors that are asked to test the registry for a node without one. One that has the image does not."""
 
 
 def why(target: Target, pod: str, *, as_json: bool) -> int:
@@ -57,9 +57,11 @@ def why(target: Target, pod: str, *, as_json: bool) -> int:
     pulls, secrets = pulls_of(found, events or []), missing_pull_secrets(found, events or [])
     accounts = _accounts(target.on_node(node), node, pulls)
     diagnoses = [
-        diagnose(pull, account, node=node, missing_secrets=secrets)
+        diagnose(pull, account, node=node, read_login=partial(_login, kubectl, found, pull, secrets))
         for pull, account in zip(pulls, accounts, strict=True)
     ]
+    needs_image = any(pull.state in {PullState.PULLING, PullState.FAILED} for pull in pulls)
+    waiting_for = "" if needs_image else other_wait(found, events or [])
     held = _taint_wait(kubectl, found, node)
     note = _note_on_rights(has_events=events is not None, has_node=held is not None, accounts=accounts)
     if as_json:
@@ -69,6 +71,7 @@ def why(target: Target, pod: str, *, as_json: bool) -> int:
             "namespace": namespace,
             "node": node,
             "startup_taint_s": held and held.seconds,
+            "waiting_for": waiting_for,
         }
         print_json(subject | {"images": images, "missing_pull_secrets": secrets, "note": note})
     else:
@@ -78,13 +81,31 @@ def why(target: Target, pod: str, *, as_json: bool) -> int:
         elif (unscheduled := _scheduling_wait(found)) >= SLOW_SECONDS:
             # A taint that was removed by hand leaves no event, so its wait shows only here.
             print_line(f"it waited {format_seconds(unscheduled)} to be scheduled, before any pull")
+        if waiting_for:
+            print_wrapped("it is not waiting for an image: ", waiting_for.replace("\n", " "))
         for diagnosis in diagnoses:
-            _print(diagnosis, has_events=events is not None)
+            print_diagnosis(diagnosis, has_events=events is not None)
         _print_missing(secrets, diagnoses)
         if note:
             print_line()
             print_wrapped("note: ", note)
     return int(any(diagnosis.level == "fail" for diagnosis in diagnoses))
+
+
+def _login(kubectl: Kubectl, pod: Json, pull: KubeletPull, missing: Sequence[str]) -> PodLogin:
+    if pull.is_sandbox:
+        return SANDBOX_LOGIN
+    secrets: dict[str, Json | None] = {}
+    absent = list(missing)
+    for name in filter(None, (one.get("name") for one in pod["spec"].get("imagePullSecrets", []))):
+        try:
+            secrets[name] = kubectl.secret(name, namespace=pod["metadata"]["namespace"])
+        except click.ClickException:
+            secrets[name] = None  # The Secrets only improve the answer.
+            continue
+        if secrets[name] is None and name not in absent:
+            absent.append(name)
+    return login_for(pull.image, secrets, missing=absent)
 
 
 def _tainted_nodes(target: Target) -> list[str]:
@@ -113,7 +134,7 @@ def _taint_wait(kubectl: Kubectl, pod: Json, node: str) -> TaintWait | None:
     )
     if nodes is None or events is None:
         return None
-    return taint_wait(pod, nodes[0], events) if nodes else TaintWait()
+    return taint_wait(pod, nodes[0], events, _visible_releases(kubectl)) if nodes else TaintWait()
 
 
 def _print_taint_wait(kubectl: Kubectl, wait: TaintWait, node: str) -> None:
@@ -171,6 +192,8 @@ def _accounts(target: Target, node: str, pulls: Sequence[KubeletPull]) -> list[M
     mirror = None
     try:
         mirror = _mirror_on(target, node)
+        if mirror is None or mirror.started_at is None:
+            return [_without_mirror(target, mirror, pull) for pull in pulls]
         return [_ask(target.kubectl, mirror, pull) for pull in pulls]
     except ForbiddenError:
         started_at = mirror.started_at if mirror else None
@@ -183,16 +206,31 @@ def _mirror_on(target: Target, node: str) -> Mirror | None:
     return target.release.mirror_on(node) if is_served else None
 
 
-def _ask(kubectl: Kubectl, mirror: Mirror | None, pull: KubeletPull) -> MirrorAccount:
-    if mirror is None or mirror.started_at is None:
-        absence = "the node has no mirror pod" if mirror is None else "the node's mirror is not running"
-        return MirrorAccount(absence=absence, now=time.time())
+def _without_mirror(target: Target, mirror: Mirror | None, pull: KubeletPull) -> MirrorAccount:
+    """Have other nodes test the registry, since containerd reports only that it cannot reach the mirror."""
+    others = [one for release in target.releases for one in release.running][:MAX_OTHER_MIRRORS]
+
+    def probes() -> Sequence[Json]:
+        for other in others:
+            found = _findings(target.kubectl, other, _with_tag(pull.image))
+            if probed := [one for one in found if one.get("image_cause", {}).get("basis") == "probe"]:
+                return probed
+        return []
+
+    absence = "the node has no mirror pod" if mirror is None else "the node's mirror is not running"
+    return MirrorAccount(absence=absence, now=time.time(), findings=probes if pull.error else tuple)
+
+
+def _with_tag(image: str) -> str:
+    """`doctor` would take a bare name such as nginx for that of a pod."""
+    return image if ":" in image.rpartition("/")[2] else f"{image}:latest"
+
+
+def _ask(kubectl: Kubectl, mirror: Mirror, pull: KubeletPull) -> MirrorAccount:
     if pull.state in {PullState.PRESENT, PullState.WAITING}:
         return MirrorAccount(now=time.time())
-    # `doctor` would take a bare name such as nginx for that of a pod.
-    is_bare = ":" not in pull.image.rpartition("/")[2]
-    account = _explain(kubectl, mirror, f"{pull.image}:latest" if is_bare else pull.image)
-    digest = (account.explained or {}).get("tag", {}).get("digest")
+    account = _explain(kubectl, mirror, _with_tag(pull.image))
+    digest = account.explained.get("tag", {}).get("digest")
     has_tag_moved = digest is not None and "@" in pull.image_id and not pull.image_id.endswith(f"@{digest}")
     if has_tag_moved and record_of(pull, account) is None:
         by_digest = _explain(kubectl, mirror, pull.image_id)
@@ -213,21 +251,22 @@ def _explain(kubectl: Kubectl, mirror: Mirror, image: str) -> MirrorAccount:
 def _findings(kubectl: Kubectl, mirror: Mirror, image: str) -> Sequence[Json]:
     try:
         report, _ = session.query(kubectl, [mirror], "doctor", "--", image)
-    except session.SessionError:
+    except (session.SessionError, ForbiddenError):
         return []
-    return [one for one in report["findings"] if one["check"] == "image" and one["level"] != "ok"]
+    return [one for one in report["findings"] if one["check"] == "image"]
 
 
 def _print_missing(secrets: Sequence[str], diagnoses: Sequence[Diagnosis]) -> None:
     """Name missing pull secrets even if they explain no failure, because the next pull may need them."""
-    problem, remedy = describe_missing(secrets)
-    if secrets and all(diagnosis.reason != problem for diagnosis in diagnoses):
+    causes = (BY_CODE.get(one.cause) for one in diagnoses if not one.is_sandbox)
+    if secrets and not any(cause and cause.names_login for cause in causes):
+        problem, remedy = describe_missing(secrets)
         print_line()
         print_level("warn", problem)
         print_wrapped(f"{INDENT}next:   ", remedy)
 
 
-def _print(diagnosis: Diagnosis, *, has_events: bool) -> None:
+def print_diagnosis(diagnosis: Diagnosis, *, has_events: bool) -> None:
     waited = "" if diagnosis.waited_s is None else format_seconds(diagnosis.waited_s)
     waits = {
         PullState.WAITING: "the kubelet has not reported a pull yet",
@@ -243,11 +282,18 @@ def _print(diagnosis: Diagnosis, *, has_events: bool) -> None:
         "waited": waits[diagnosis.state],
         "source": diagnosis.source,
         "reason": diagnosis.reason,
-        "error": diagnosis.error if diagnosis.error != diagnosis.reason else "",
-        "next": diagnosis.remedy.replace("`spegel-gossip ", f"`{PROGRAM} "),
+        "error": diagnosis.error,
+        "next": diagnosis.remedy,
+        "peers": diagnosis.bypass
+        and f"could not help, because {diagnosis.bypass}: {diagnosis.bypass_remedy}",
     }
+    findings = (("mirror", f"{one['summary']}: {one['remedy']}") for one in diagnosis.findings)
+    users = format_names(diagnosis.containers) or (
+        "the pod's sandbox" if diagnosis.is_sandbox else "a volume"
+    )
     print_line()
-    print_level(diagnosis.level, f"{diagnosis.image} ({format_names(diagnosis.containers) or 'a volume'})")
-    for name, text in fields.items():
+    print_level(diagnosis.level, f"{diagnosis.image} ({users})")
+    for name, text in (*fields.items(), *findings):
         if text:
-            print_wrapped(f"{INDENT}{name + ':':<8}", text.replace("\n", " "))
+            local = text if name == "error" else text.replace("`spegel-gossip ", f"`{PROGRAM} ")
+            print_wrapped(f"{INDENT}{name + ':':<8}", local.replace("\n", " "))

@@ -27,7 +27,7 @@ from spegel_gossip.diagnostics.cluster.shapes import HealthShape, ProblemShape
 from spegel_gossip.diagnostics.doctor.settings import RunningSettings
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.util.findings import Check, Finding, Level, format_count, in_order
+from spegel_gossip.util.findings import Check, Finding, ImageCause, Level, format_count, in_order
 
 _LoadSettings = Callable[[], dict[str, Any]]
 
@@ -108,8 +108,9 @@ def doctor(
             _print(response["findings"])
     if bundle is not None:
         _write_bundle(None if is_piped else Path(bundle), socket, response, load)
-        written = "the bundle" if is_piped else bundle
-        print_line(f"wrote {written}; review its contents before you share it", err=True)
+        # The plugin adds where a piped bundle has gone.
+        written = "" if is_piped else f"wrote {bundle}; "
+        print_line(f"{written}review the bundle's contents before you share it", err=True)
     if any(finding["level"] == Level.FAIL for finding in response["findings"]):
         raise click.exceptions.Exit(1)
 
@@ -152,7 +153,7 @@ def _add_to_health(health: HealthShape, finding: FindingShape) -> None:
     problem: ProblemShape = {
         "check": check,
         "level": level,
-        "title": finding["summary"].partition("; ")[0],
+        "title": finding.get("cause") or finding["summary"],
         "nodes": [health["node"]],
         "about": [],
         "summary": finding["summary"],
@@ -188,7 +189,8 @@ def _examine(socket: Path, image: str | None, load: _LoadSettings) -> FindingsSh
 def _check_image(image: str, socket: Path, known_remedies: Container[str]) -> Iterator[Finding]:
     # Imported here to keep plain `doctor` fast.
     from spegel_gossip.cli.explain import explained_image, suggestion
-    from spegel_gossip.diagnostics.doctor.image import MB, RegistryReport, image_findings, missing_bytes
+    from spegel_gossip.diagnostics.doctor.causes import image_cause
+    from spegel_gossip.diagnostics.doctor.image import MB, image_findings, is_absent, missing_bytes, warning
     from spegel_gossip.diagnostics.doctor.machine import full_disk
 
     explained = explained_image(socket, image)
@@ -202,17 +204,22 @@ def _check_image(image: str, socket: Path, known_remedies: Container[str]) -> It
         return
     settings = RunningSettings(admin_get(socket, "/settings"))
 
-    def check(method: str) -> RegistryReport:
+    probes: list[ImageCause] = []
+
+    def check(method: str) -> ImageCause | None:
         from spegel_gossip.diagnostics.doctor.upstream import check_registry
 
         if "tag" not in explained and "@" not in image:
-            return RegistryReport()  # a bare digest names no registry
+            return None
         name = Reference.parse(explained["image"])
-        return check_registry(name, settings, method, had_api_root=explained.get("had_api_root", False))
+        had_api_root = explained.get("had_api_root", False)
+        probes.append(check_registry(name, settings, method, had_api_root=had_api_root))
+        return probes[-1]
 
     found = list(image_findings(explained, known_remedies, machine=platform.machine(), check_registry=check))
-    if "similar" in explained:
-        yield Check.IMAGE.warn(f"no node has {explained['image']}", suggestion(explained["similar"]))
+    if "similar" in explained and is_absent(probes[-1] if probes else check("HEAD")):
+        meant = suggestion(explained["similar"])
+        yield warning(image_cause("similar-name", image=explained["image"], suggestion=meant))
     yield from found
     missing = missing_bytes(explained)
     limit = settings.upload_limit

@@ -6,9 +6,9 @@ the status page and the metrics all read from it.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import partial
 from typing import Self
@@ -154,6 +154,25 @@ class Check(StrEnum):
         return Finding(check=self, level=Level.FAIL, summary=summary, remedy=remedy, age=age, cause=cause)
 
 
+class Basis(StrEnum):
+    """The kind of evidence for an `ImageCause`, which decides what it can explain."""
+
+    PROBE = "probe"
+    PACE = "pace"
+    MIRROR = "mirror"
+
+
+@dataclass(frozen=True, slots=True)
+class ImageCause:
+    """A result of `doctor IMAGE` as data. `diagnostics/doctor/causes.py` has the codes and their words."""
+
+    code: str
+    basis: Basis
+    reason: str
+    remedy: str
+    values: Mapping[str, str] = field(hash=False)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Finding:
     check: Check
@@ -181,6 +200,8 @@ class Finding:
 
     hides: tuple[Check, ...] = ()
     """The checks whose other results mislead while this problem lasts."""
+
+    image_cause: ImageCause | None = None
 
     def __post_init__(self) -> None:
         if self.level is not Level.OK and not self.remedy:

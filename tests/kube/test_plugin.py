@@ -148,7 +148,7 @@ def test_why_gives_the_cause_of_a_failed_pull(cluster, laptop, start_pod):
     result = laptop.run("why", "failed")
 
     assert result.code == 1
-    assert why(laptop, "failed")["reason"].endswith("missing:v1: not found")
+    assert why(laptop, "failed")["cause"] == "not-found"
     assert "not found" in result.stdout
 
 

@@ -12,6 +12,25 @@ from spegel_gossip.util.chart_values import with_chart_values
 from spegel_gossip.util.findings import Finding
 
 
+class ImageCauseShape(TypedDict):
+    """The cause of a result of `doctor IMAGE`."""
+
+    code: str
+    """The cause's stable name, such as `rate-limit`."""
+
+    basis: str
+    """`probe` (a request without a login), `pace` (how fast a pull goes) or `mirror` (the mirror's state)."""
+
+    reason: str
+    """The cause in words, without the description of the pull."""
+
+    remedy: str
+    """The remedy for this cause alone, without the advice that depends on the pod's own error."""
+
+    values: dict[str, str]
+    """The facts behind those words, such as a probe's HTTP `status`. The keys depend on the cause."""
+
+
 class FindingShape(TypedDict):
     """The result of one `doctor` health check."""
 
@@ -37,9 +56,12 @@ class FindingShape(TypedDict):
     diff: NotRequired[str]
     """The suggested configuration change as a unified diff, or empty if there is none."""
 
+    image_cause: NotRequired[ImageCauseShape]
+    """The cause as data, in the results of `doctor IMAGE`."""
+
 
 def finding_shape(finding: Finding) -> FindingShape:
-    return {
+    shape: FindingShape = {
         "check": finding.check.value,
         "level": finding.level.value,
         "summary": finding.summary,
@@ -48,6 +70,15 @@ def finding_shape(finding: Finding) -> FindingShape:
         "diff": finding.diff,
         "cause": finding.cause,
     }
+    if (found := finding.image_cause) is not None:
+        shape["image_cause"] = {
+            "code": found.code,
+            "basis": found.basis.value,
+            "reason": found.reason,
+            "remedy": with_chart_values(found.remedy, problem=found.reason),
+            "values": dict(found.values),
+        }
+    return shape
 
 
 class FindingsShape(TypedDict):

@@ -4,7 +4,7 @@ machine       checks that need no running node: directories, ports and container
 docker        checks for Docker
 image         the output of `doctor IMAGE`
 upstream      tests an anonymous pull from the registry, for `doctor IMAGE`
-refusals      recognises a blocked image or a failing database in the registry's message
+causes        the table of causes that `doctor IMAGE` can report
 certificates  explains a registry certificate whose CA is unknown
 settings      the running node's settings, as typed values
 bundle        builds the support bundle

@@ -14,13 +14,14 @@ from typing import Final
 
 import trio
 
+from spegel_gossip.diagnostics.doctor.causes import image_cause
 from spegel_gossip.interfaces.pulling import ImagePuller, PullFailedError, PullProblem
 from spegel_gossip.ledger.pulls import Ledger
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.pullpath.hosts.checks import file_created_by_mirror
 from spegel_gossip.pullpath.model import PullPath
-from spegel_gossip.util.findings import RECHECK_INTERVAL, RECHECK_TIMEOUT, Check, Finding
+from spegel_gossip.util.findings import RECHECK_INTERVAL, RECHECK_TIMEOUT, Check, Finding, ImageCause
 from spegel_gossip.util.node_files import NODE_ROOT, is_in_pod, locate
 from spegel_gossip.util.resources import run_in_thread
 
@@ -36,29 +37,23 @@ async def is_trusted_by_containerd(puller: ImagePuller, name: Reference) -> bool
     except PullFailedError as exc:
         if "unknown authority" in exc.detail:
             return False
-        if exc.problem in {PullProblem.UNKNOWN_IMAGE, PullProblem.UNAUTHORISED}:
+        if exc.status or exc.problem in {PullProblem.UNKNOWN_IMAGE, PullProblem.UNAUTHORISED}:
             return True
     return None
 
 
-def explain_unknown_issuer(path: PullPath, registry: str, *, is_trusted: bool | None) -> Finding:
-    """Return the problem and its remedy. This call blocks."""
-    if is_trusted:
-        return Check.REGISTRY.warn(
-            f"containerd trusts the certificate of {registry}, but the mirror does not know its CA, "
-            "so it cannot test the registry",
-            _show_to_mirror(path, registry),
-        )
-    summary = f"the certificate of {registry} is signed by an unknown authority"
-    remedy = "add the CA to the node's system store and restart containerd, or set `ca` in its hosts.toml"
+def explain_unknown_issuer(path: PullPath, registry: str, *, is_trusted: bool | None) -> ImageCause:
+    """`is_trusted` is the result of `is_trusted_by_containerd`. This call blocks."""
+    trust = "add the CA to the node's system store and restart containerd, or set `ca` in its hosts.toml"
     if file := file_created_by_mirror(path.visible_directories(), registry):
-        summary += f"; containerd reads {file}, which the mirror created"
-        remedy = f"if a script writes that file only when it is missing, have it overwrite it; else {remedy}"
-    if is_trusted is None:
-        return Check.REGISTRY.warn(
-            summary, f"if pulls work, {_show_to_mirror(path, registry)}. If they fail: {remedy}"
-        )
-    return Check.REGISTRY.warn(f"pulls fail because {summary}", remedy)
+        trust = f"if a script writes that file only when it is missing, have it overwrite it; else {trust}"
+    return image_cause(
+        {True: "ca-only-on-node", False: "unknown-ca", None: "untested"}[is_trusted],
+        registry=registry,
+        file=f"; containerd reads {file}, which the mirror created" if file else "",
+        trust=trust,
+        show=_show_to_mirror(path, registry),
+    )
 
 
 def _show_to_mirror(path: PullPath, registry: str) -> str:
@@ -124,5 +119,6 @@ class CertificateCheck:
         finding = None
         if await is_trusted_by_containerd(self._puller, name) is False:
             explain = partial(explain_unknown_issuer, self._path, name.registry, is_trusted=False)
-            finding = await run_in_thread(explain, abandon_on_cancel=True)
+            found = await run_in_thread(explain, abandon_on_cancel=True)
+            finding = Check.REGISTRY.warn(found.reason, found.remedy)
         self._tests[name.registry] = _Test(finding, trio.current_time())

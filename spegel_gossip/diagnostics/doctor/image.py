@@ -5,8 +5,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Callable, Container, Iterator
-from dataclasses import dataclass, replace
-from enum import Enum, auto
+from dataclasses import replace
 from itertools import islice
 from typing import Final
 
@@ -17,12 +16,13 @@ from spegel_gossip.diagnostics.admin.shapes import (
     ExplainShape,
     PullShape,
 )
+from spegel_gossip.diagnostics.doctor.causes import image_cause, rule_of
 from spegel_gossip.endpoint.resolve.report import BEHIND_LOGIN, READ_POD_ERROR
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.oci.outage_scope import how_to_declare
 from spegel_gossip.oci.platforms import parse_platform, platform_of_machine, runs
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.util.findings import Check, Finding, format_count, format_names
+from spegel_gossip.util.findings import Check, Finding, ImageCause, format_count, format_names
 
 MB: Final = 1_000_000
 
@@ -33,51 +33,14 @@ SLOW_RATE: Final = 2 * MB
 WITH_IGZIP: Final = (2, 0)
 WITH_CONCURRENT_UNPACKS: Final = (2, 2)
 
-
-class RegistryStatus(Enum):
-    OK = auto()
-
-    DENIED = auto()
-    """The registry denied anonymous access. A pull may still work with the runtime's credentials."""
-
-    NOT_FOUND = auto()
-
-    BLOCKED = auto()
-    """A firewall or a CDN refuses this node, whatever the image and the credentials."""
-
-    PROHIBITED = auto()
-    """The registry's policy forbids the image. No remedy may suggest a way around that policy."""
-
-    FAILING = auto()
-
-    HIDDEN_OUTAGE = auto()
-    """The registry seems to fail, but responds with a refusal, so the outage may have to be declared."""
-
-    UNTESTED = auto()
-    """The mirror cannot test the registry, for a reason that does not affect pulls."""
-
-
-_DECLARABLE: Final = frozenset(
-    {RegistryStatus.DENIED, RegistryStatus.NOT_FOUND, RegistryStatus.BLOCKED, RegistryStatus.HIDDEN_OUTAGE}
-)
-"""The refusals for which `doctor` suggests a declared outage, if the cluster holds the image."""
-
-_FAILS_EVERY_PULL: Final = frozenset(
-    {RegistryStatus.FAILING, RegistryStatus.BLOCKED, RegistryStatus.PROHIBITED, RegistryStatus.HIDDEN_OUTAGE}
-)
-
 _IF_PROHIBITED: Final = "if the pull fails with 412, the registry's policy blocks the image"
+_NOT_FOUND: Final = frozenset({"not-found", "not-found-or-no-route"})
 
+CheckRegistry = Callable[[str], ImageCause | None]
+"""Tests the registry for a pull that gets its layers from peers (`HEAD`), or from the registry (`GET`).
 
-@dataclass(frozen=True, slots=True)
-class RegistryReport:
-    status: RegistryStatus = RegistryStatus.OK
-    summary: str = ""
-    remedy: str = ""
-
-
-CheckRegistry = Callable[[str], RegistryReport]
-"""Tests the registry for a pull that gets its layers from peers (`HEAD`), or from the registry (`GET`)."""
+It returns None for a bare digest, which names no registry.
+"""
 
 
 def missing_bytes(explained: ExplainShape) -> int:
@@ -139,7 +102,7 @@ def image_findings(
     known_remedies: Container[str] = (),
     *,
     machine: str = "",
-    check_registry: CheckRegistry = lambda _method: RegistryReport(),
+    check_registry: CheckRegistry = lambda _method: None,
 ) -> Iterator[Finding]:
     """Yield why the image bypasses the mirror, how its last pull went, or what its next pull would do.
 
@@ -152,15 +115,7 @@ def image_findings(
         return
     is_downloading = "pull" in explained and explained["pull"]["state"] != "whole"
     if "unfinished" in explained and not is_downloading:
-        report, name = check_registry("GET"), resolution_of(explained)
-        if name and name.get("unknown_login") and "remedy" in name:
-            yield Check.IMAGE.warn(
-                f"{image} has no outage cover for this pull: {name['why']}", name["remedy"]
-            )
-        yield Check.IMAGE.warn(
-            f"the pull of {image} is unfinished after {explained['unfinished']:.0f} s: {report.summary}",
-            _remedy(explained, report) or "if the pull has failed, retry it",
-        )
+        yield from _unfinished_pull(explained, check_registry("GET"))
         return
     causes: dict[str, str] = {}
     for decision in [resolution_of(explained), *(part["decision"] for part in explained["parts"])]:
@@ -168,7 +123,7 @@ def image_findings(
             causes.setdefault(decision["remedy"], decision["why"])
     for remedy, why in causes.items():
         if remedy not in known_remedies:
-            yield Check.IMAGE.warn(f"{image} comes from the registry: {why}", remedy)
+            yield warning(image_cause("bypass", image=image, why=why, remedy=remedy))
     if explained.get("warm") == "used":
         yield Check.IMAGE.ok(
             f"{image} is here; its pull was fast because this node had unpacked it in advance"
@@ -183,36 +138,66 @@ def image_findings(
         yield Check.IMAGE.ok(f"{image} is not warmed here: {explained['not_warmed']}")
     for holder in _complete_holders(explained):
         if "trouble" in holder:
-            summary = f"{holder['name']} has {image} but is unreachable over TCP: {holder['trouble']}"
-            yield Check.IMAGE.warn(summary, holder["remedy"])
+            trouble = {"trouble": holder["trouble"], "remedy": holder["remedy"]}
+            yield warning(image_cause("holder-unreachable", holder=holder["name"], image=image, **trouble))
+
+
+def is_absent(probe: ImageCause | None) -> bool:
+    """Return whether the registry has said that it has no image of this name."""
+    return probe is not None and probe.code in _NOT_FOUND
+
+
+def warning(cause: ImageCause, summary: str = "", remedy: str = "", *, age: float | None = None) -> Finding:
+    """`summary` and `remedy` replace the cause's own words, if the finding has more to say."""
+    finding = Check.IMAGE.warn(summary or cause.reason, remedy or cause.remedy, age=age)
+    return replace(finding, image_cause=cause)
 
 
 def resolution_of(explained: ExplainShape) -> DecisionShape | None:
     return explained["tag"]["decision"] if "tag" in explained else explained.get("resolution")
 
 
-def _remedy(explained: ExplainShape, report: RegistryReport) -> str:
-    """Return the report's remedy. If the cluster holds what the registry refuses, add how to use that."""
+def _unfinished_pull(explained: ExplainShape, probe: ImageCause | None) -> Iterator[Finding]:
+    image, name = explained["image"], resolution_of(explained)
+    if name and name.get("unknown_login") and "remedy" in name:
+        yield warning(image_cause("no-outage-cover", image=image, why=name["why"], remedy=name["remedy"]))
+    summary = f"the pull of {image} is unfinished after {explained['unfinished']:.0f} s"
+    retry = "if the pull has failed, retry it"
+    if probe is None:
+        yield Check.IMAGE.warn(summary, retry)
+    else:
+        probe = _with_declaration(explained, probe)
+        yield warning(probe, f"{summary}: {probe.reason}", _remedy(explained, probe) or retry)
+
+
+def _with_declaration(explained: ExplainShape, probe: ImageCause) -> ImageCause:
+    """Add the value `declare`, which says how to use the cluster's copy, if a declared outage would."""
+    name = resolution_of(explained)
+    if not (name and name.get("outage_cover") and _complete_holders(explained)):
+        return probe
+    declare = how_to_declare([Reference.parse(explained["image"])])
+    return replace(probe, values={**probe.values, "declare": declare})
+
+
+def _remedy(explained: ExplainShape, probe: ImageCause) -> str:
+    """Return the probe's remedy, and the advice that depends on the pod's error, each with its condition."""
     name = resolution_of(explained)
     holders = [holder["name"] for holder in _complete_holders(explained)]
-    remedies = [report.remedy]
-    if report.status is RegistryStatus.DENIED:
-        remedies = [READ_POD_ERROR, _IF_PROHIBITED, f"after another refusal, {report.remedy}"]
-    if not (report.status in _DECLARABLE and name and holders):
-        return "; ".join(remedies)
-    if name.get("inputs", {}).get("image") == "pulled":
-        lost = (
-            f"the registry has lost the image, which is still on {format_names(holders)}: if the registry is "
-            "a proxy cache, check its upstream registry, and otherwise push the image again"
+    is_denied = probe.code == "denied"
+    remedies = [probe.remedy]
+    if is_denied:
+        remedies = [READ_POD_ERROR, _IF_PROHIBITED, f"after another refusal, {probe.remedy}"]
+    was_pulled = bool(name and holders and name.get("inputs", {}).get("image") == "pulled")
+    if was_pulled and is_denied:
+        remedies.append(BEHIND_LOGIN)
+    if was_pulled and (is_denied or is_absent(probe)):
+        remedies.append(
+            "if a pod that may read the image gets `not found`, the registry has lost the image, which is "
+            f"still on {format_names(holders)}, so push it again"
         )
-        if report.status is RegistryStatus.NOT_FOUND:
-            remedies = [lost]
-        elif report.status is RegistryStatus.DENIED:
-            # A registry does not tell a probe, which has no login, whether a private image exists.
-            remedies += [BEHIND_LOGIN, f"if the pull fails with `not found`, {lost}"]
-    if name.get("outage_cover"):
-        remedies.append(how_to_declare([Reference.parse(explained["image"])]))
-    return "; ".join(remedies)
+    if rule_of(probe).may_hide_outage and "declare" in probe.values:
+        remedies.append(f"only if the registry is at fault, {probe.values['declare']}")
+    return "; ".join(filter(None, remedies))
 
 
 def _platform_mismatch(explained: ExplainShape, machine: str) -> Finding | None:
@@ -223,18 +208,18 @@ def _platform_mismatch(explained: ExplainShape, machine: str) -> Finding | None:
             return None
     except ConfigError:
         return None
-    return Check.IMAGE.warn(
-        f"{explained['image']} is built for {format_names(offered)}, but this node's platform is {wanted}",
-        f"push the image for {wanted} too, or schedule its pods by the node label kubernetes.io/arch",
+    return warning(
+        image_cause("platform", image=explained["image"], offered=format_names(offered), wanted=str(wanted))
     )
 
 
 def _last_pull(explained: ExplainShape, pull: PullShape, check_registry: CheckRegistry) -> Finding:
-    seconds, state, summary = pull["seconds"], pull["state"], _describe(explained["image"], pull)
+    seconds, state, summary = pull["seconds"], pull["state"], _describe(explained, pull)
     age = pull["age"] if state == "whole" else None
     is_slow = seconds >= SLOW_SECONDS and pull["upstream"] + pull["peers"] < SLOW_RATE * seconds
     if pull["unpacking"] >= (seconds if is_slow else SLOW_SECONDS):
-        return Check.IMAGE.warn(f"unpacking is slow: {summary}", _unpacking_remedy(explained), age=age)
+        cause = image_cause("slow-unpacking", remedies=_unpacking_remedy(explained))
+        return warning(cause, f"{cause.reason}: {summary}", age=age)
     if any("trouble" in holder for holder in _complete_holders(explained)):
         is_slow = False  # the unreachable holder is the cause, and has its own finding
     is_incomplete = state in {"arriving", "stopped"}
@@ -244,22 +229,21 @@ def _last_pull(explained: ExplainShape, pull: PullShape, check_registry: CheckRe
         or any(part["leases"] for part in explained["parts"])
         or (is_incomplete and _needs_registry(explained))
     )
-    report = check_registry("GET") if is_registry_bound and (is_slow or is_incomplete) else RegistryReport()
-    is_missing = report.status is RegistryStatus.NOT_FOUND and is_incomplete
-    if report.status in _FAILS_EVERY_PULL or is_missing:
-        return Check.IMAGE.warn(f"{report.summary}; {summary}", report.remedy, age=age)
+    probe = check_registry("GET") if is_registry_bound and (is_slow or is_incomplete) else None
+    if probe and (rule_of(probe).fails_every_pull or (is_absent(probe) and is_incomplete)):
+        return warning(probe, f"{probe.reason}; {summary}", age=age)
     if state == "stopped":
-        remedy = "see `kubectl describe pod` or containerd's log for the error"
-        return Check.IMAGE.warn(f"the pull has stalled: {summary}", remedy)
-    if not is_slow:
+        cause = image_cause("stalled")
+    elif not is_slow:
         return replace(Check.IMAGE.ok(summary), age=age)
-    if is_registry_bound:
-        relay = ", relayed from the registry" if pull["peers"] > pull["upstream"] else ""
-        remedy = (
-            "check the registry's network path and rate limits, and containerd's max_concurrent_downloads"
-        )
-        return Check.IMAGE.warn(f"the registry is slow: {summary}{relay}", remedy, age=age)
-    return replace(_slow_peers(explained, pull["senders"], summary), age=age)
+    elif is_registry_bound:
+        cause = image_cause("slow-registry")
+        summary += ", relayed from the registry" if pull["peers"] > pull["upstream"] else ""
+    else:
+        cause = _slow_peers(explained, pull["senders"])
+    # The mirror does not learn that a pull has failed, as it does on a full disk.
+    doubt = "" if state == "whole" else ", unless the pull has failed"
+    return warning(cause, f"{cause.reason}{doubt}: {summary}", age=age)
 
 
 def _unpacking_remedy(explained: ExplainShape) -> str:
@@ -276,20 +260,23 @@ def _unpacking_remedy(explained: ExplainShape) -> str:
     return "; ".join(remedies)
 
 
-def _slow_peers(explained: ExplainShape, senders: list[str], summary: str) -> Finding:
-    names = format_names(senders)
+def _slow_peers(explained: ExplainShape, senders: list[str]) -> ImageCause:
     others = {download["name"] for part in explained["parts"] for download in part["partials"]} - {
         explained["node"]
     }
     sharing = f", which {format_names(sorted(others))} may be sharing" if others else ""
-    return Check.IMAGE.warn(
-        f"{names} {'is' if len(senders) == 1 else 'are'} slow: {summary}",
-        f"check the network path to {names}{sharing}, and run `doctor {explained['image']}` there",
+    verb = "is" if len(senders) == 1 else "are"
+    return image_cause(
+        "slow-peers", peers=format_names(senders), verb=verb, sharing=sharing, image=explained["image"]
     )
 
 
-def _describe(image: str, pull: PullShape) -> str:
-    sources = {"the registry": pull["upstream"], format_names(pull["senders"]) or "peers": pull["peers"]}
+def _describe(explained: ExplainShape, pull: PullShape) -> str:
+    image, upstream = explained["image"], pull["upstream"]
+    manifests = sum(part["size"] for part in explained["parts"] if part["role"] in {"index", "manifest"})
+    if pull["peers"] and upstream <= manifests:
+        upstream = 0  # The registry sends the manifests by design, which is no failure to share.
+    sources = {"the registry": upstream, format_names(pull["senders"]) or "peers": pull["peers"]}
     received = " and ".join(f"{_format_size(size)} from {name}" for name, size in sources.items() if size)
     seconds, unpacking = pull["seconds"], pull["unpacking"]
     if pull["state"] == "unpacking":
@@ -315,26 +302,28 @@ def _format_size(size: int) -> str:
 def _warm_pull(explained: ExplainShape, check_registry: CheckRegistry) -> Finding:
     summary = f"{explained['image']} is warm: it is unpacked, so a pull downloads no layers"
     name = resolution_of(explained)
-    report = check_registry("HEAD") if name and name["source"] == "upstream" else RegistryReport()
-    if report.status is RegistryStatus.PROHIBITED:
-        return Check.IMAGE.warn(f"{report.summary}; {summary}", report.remedy)
+    probe = check_registry("HEAD") if name and name["source"] == "upstream" else None
+    if probe and probe.code in {"policy", "download-refused"}:
+        return warning(probe, f"{probe.reason}; {summary}")
     return Check.IMAGE.ok(summary)
 
 
 def _next_pull(explained: ExplainShape, check_registry: CheckRegistry) -> Finding:
     image, name = explained["image"], resolution_of(explained)
     summary, needs_registry = f"{image}: {summarize(explained)}", _needs_registry(explained)
-    report = RegistryReport()
+    probe = None
     if name and not explained.get("stored") and (needs_registry or name["source"] == "upstream"):
-        report = check_registry("GET" if needs_registry else "HEAD")
-    if report.status is RegistryStatus.DENIED:
-        summary += "; the registry requires a login"
-    elif report.status is not RegistryStatus.OK:
-        return Check.IMAGE.warn(f"{report.summary}; {summary}", _remedy(explained, report))
+        probe = check_registry("GET" if needs_registry else "HEAD")
+    if probe is not None:
+        probe = _with_declaration(explained, probe)
+        if probe.code == "denied":
+            summary += "; the registry requires a login"
+        elif probe.code != "served":
+            return warning(probe, f"{probe.reason}; {summary}", _remedy(explained, probe))
     if holders := [holder["name"] for holder in _complete_holders(explained)]:
         summary += f"; nodes with a complete copy: {format_names(holders)}"
     advice = "" if explained["parts"] else "if a node already runs this image, run `doctor` there"
-    return replace(Check.IMAGE.ok(summary), remedy=advice)
+    return replace(Check.IMAGE.ok(summary), remedy=advice, image_cause=probe)
 
 
 def _needs_registry(explained: ExplainShape) -> bool:

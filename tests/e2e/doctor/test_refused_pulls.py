@@ -8,8 +8,10 @@ from contextlib import closing
 import pytest
 
 from fakes.kube_objects import workload
-from kubectl_spegel_gossip.diagnosis import MirrorAccount, diagnose
+from kubectl_spegel_gossip.diagnosis import diagnose
 from kubectl_spegel_gossip.kubelet import pulls_of
+from kubectl_spegel_gossip.mirror_account import MirrorAccount
+from kubectl_spegel_gossip.pod_login import login_for
 from lab import images, kubelet
 from lab.containerd import BOTH
 from lab.front import Front
@@ -36,14 +38,14 @@ def why(node, reference, error):
         report = node.cli_json("doctor", reference)
     except CommandError as failure:
         report = json.loads(failure.output)
-    findings = [one for one in report["findings"] if one["check"] == "image" and one["level"] != "ok"]
+    findings = [one for one in report["findings"] if one["check"] == "image"]
     mirror = MirrorAccount(
         explained=node.admin("/explain", image=reference), now=time.time(), findings=findings.copy
     )
     (pull,) = pulls_of(
         workload(reference, state={"waiting": {"reason": "ErrImagePull", "message": error}}), []
     )
-    found = diagnose(pull, mirror, node=node.name)
+    found = diagnose(pull, mirror, node=node.name, read_login=lambda: login_for(reference, {"robot": None}))
     print(*(one["summary"] for one in findings), found.reason, found.remedy, sep="\n")  # noqa: T201
     return found
 

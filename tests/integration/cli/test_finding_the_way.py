@@ -1,10 +1,12 @@
 """What a new user sees first: the help, the answer of `doctor IMAGE`, and the name that they meant."""
 
 import re
+from functools import partial
 
 import pytest
 import trio
 
+from lab.ports import free_port
 from spegel_gossip.cli.explain import similar_names
 from spegel_gossip.cli.main import COMMAND_GROUPS, COMMANDS, run_cli
 from spegel_gossip.config import SETTINGS
@@ -40,7 +42,24 @@ def test_the_nearest_held_names_are_suggested(typed, meant):
     assert similar_names(Reference.parse(typed).tag_name, HELD) == meant
 
 
-async def test_doctor_gives_its_answer_about_an_image_first(tmp_path, nursery, capsys):
+@pytest.mark.parametrize("status", [404, 401, 503])
+async def test_doctor_first_suggests_a_name_if_the_registry_lacks_this_one(tmp_path, nursery, capsys, status):
+    async def registry(stream):
+        await stream.receive_some()
+        headers = "Docker-Distribution-API-Version: registry/2.0\r\nContent-Length: 0\r\nConnection: close"
+        await stream.send_all(f"HTTP/1.1 {status} Refused\r\n{headers}\r\n\r\n".encode())
+
+    port = free_port()
+    await nursery.start(partial(trio.serve_tcp, registry, port, host="127.0.0.1"))
+    (tmp_path / "docker.io").mkdir()
+    (tmp_path / "docker.io" / "hosts.toml").write_text(f'server = "http://127.0.0.1:{port}"\n[host]\n')
+    settings = {
+        "containerd_address": str(tmp_path / "containerd.sock"),
+        "containerd_root": str(tmp_path),
+        "hosts_dir": str(tmp_path),
+        "store": "layout",
+        "registry_listen": "127.0.0.1:29500",
+    }
     name = "docker.io/shop/api:v1"
     passed = {
         "check": "clock",
@@ -54,7 +73,7 @@ async def test_doctor_gives_its_answer_about_an_image_first(tmp_path, nursery, c
     decision = {"source": "upstream", "members": [], "why": "paused", "remedy": "resume"}
     responses = {
         "/findings": {"node": "a", "findings": [paused, passed, passed]},
-        "/settings": {"containerd_root": str(tmp_path)},
+        "/settings": settings,
         "/explain": {"image": name, "parts": [], "tag": {"name": name, "decision": decision}},
         "/cluster/images": {"images": [{"name": held, "copies": 1} for held in HELD]},
     }
@@ -69,9 +88,12 @@ async def test_doctor_gives_its_answer_about_an_image_first(tmp_path, nursery, c
 
     await trio.to_thread.run_sync(run_cli, ["doctor", "shop/api:v1", "--state-dir", str(tmp_path)])
 
-    assert capsys.readouterr().out.splitlines() == [
+    suggestion = [
         f"warn  no node has {name}",
         "      did you mean registry.lab/shop/api:v1? The cluster holds that image",
+    ]
+    assert capsys.readouterr().out.splitlines() == [
+        *(suggestion if status == 404 else []),
         "warn  paused",
         "      resume",
         "ok    2 other checks passed; `spegel-gossip doctor` lists them",

@@ -15,6 +15,7 @@ from lab.process import WAIT_TIMEOUT
 from spegel_gossip.cli.untaint import DEFAULT_TAINT
 
 WHY = ("why", "api", "-n", "shop")
+REVIEW = "review the bundle's contents before you share it"
 CRASHING = {
     "state": {"waiting": {"reason": "CrashLoopBackOff"}},
     "last": {"terminated": {"exitCode": 1, "message": "starting\nport 29501 is in use\n"}},
@@ -62,7 +63,7 @@ def test_the_bundle_is_a_new_private_file_on_the_laptop(laptop, tmp_path):
     result = laptop.run("doctor", "--json", "--bundle", str(path), terminals=["stderr"])
 
     assert json.loads(result.stdout)["node"] == "n1"
-    assert result.screen.startswith(f"wrote {path} for node n1")
+    assert result.screen.splitlines() == [REVIEW, f"wrote {path} for node n1"]
     assert path.stat().st_mode & 0o777 == 0o600
     with tarfile.open(path) as bundle:
         assert json.load(bundle.extractfile("spegel-gossip/status.json"))["node"] == "n1"
@@ -81,7 +82,7 @@ def test_a_bundles_json_report_leaves_the_pods_warnings_to_standard_error(cluste
 
     checks = [one["check"] for one in json.loads(result.stdout)["findings"]]
     assert checks.count("startup-taint") == len(taints)
-    assert result.stderr.startswith(f"{{early}}\nlate\nwrote {tmp_path}")
+    assert result.stderr.startswith(f"{{early}}\n{REVIEW}\nlate\nwrote {tmp_path}")
 
 
 def test_why_says_that_a_pull_came_before_the_mirror(cluster, plugin):

@@ -3,12 +3,14 @@
 import pytest
 
 from fakes.kube_objects import EPOCH, at, event, workload
-from kubectl_spegel_gossip.diagnosis import MirrorAccount, diagnose
-from kubectl_spegel_gossip.kubelet import missing_pull_secrets, pulls_of
+from fakes.probes_of_doctor import probed
+from kubectl_spegel_gossip.diagnosis import diagnose
+from kubectl_spegel_gossip.kubelet import missing_pull_secrets, other_wait, pulls_of
+from kubectl_spegel_gossip.mirror_account import MirrorAccount
+from kubectl_spegel_gossip.pod_login import login_for
 from lab.harbor import NO_DATABASE, VULNERABLE
-from spegel_gossip.diagnostics.doctor.certificates import explain_unknown_issuer
-from spegel_gossip.diagnostics.doctor.image import RegistryReport, RegistryStatus, image_findings
-from spegel_gossip.endpoint.reasons import DeclineReason
+from spegel_gossip.diagnostics.admin.shapes import finding_shape
+from spegel_gossip.diagnostics.doctor.image import image_findings
 
 IMAGE = "registry.test/app:v1"
 MB = 1_000_000
@@ -16,7 +18,25 @@ NOW = 100
 PULLING = event(0, "Pulling", f'Pulling image "{IMAGE}"')
 CREATING = {"waiting": {"reason": "ContainerCreating"}}
 BACKING_OFF = {"waiting": {"reason": "ImagePullBackOff", "message": f'Back-off pulling image "{IMAGE}"'}}
-HEALTHY_REGISTRY = RegistryReport(summary="the registry serves the image now (200)")
+HEALTHY_REGISTRY = probed("served", status=200)
+URL = "https://registry.test/v2/app/manifests/sha256:0123"
+DOWNLOAD = "failed to copy: httpReadSeeker: failed open:"
+HIDDEN = (
+    'failed to do request: Head "registry-error:see the log": unsupported protocol scheme "registry-error"'
+)
+HIDDEN_DOWNLOAD = (
+    f"{DOWNLOAD} unexpected status code http://127.0.0.1:29500/v2/app/blobs/sha256:0123?ns=registry.test: "
+    "502 Bad Gateway: the mirror left this download to the registry, which failed too"
+)
+HELD = {
+    "unfinished": 5,
+    "resolution": {"source": "upstream", "outage_cover": True, "inputs": {"image": "pulled"}},
+    "parts": [{"platform": "", "holders": [{"name": "n2", "kind": "complete"}]}],
+}
+
+
+def response(status):
+    return f"unexpected status from HEAD request to {URL}: {status}"
 
 
 def pulled(when, took, with_waiting=None):
@@ -40,20 +60,26 @@ def record(ended, seconds, *, upstream=0, peers=0, unpacking=0.0, state="whole")
     return {"pull": timing | {"upstream": upstream, "peers": peers, "senders": senders}}
 
 
-def why(events, explained=None, *, mirror_at=-60, registry=HEALTHY_REGISTRY, **pod):
+def why(events, explained=None, *, mirror_at=-60, registry=HEALTHY_REGISTRY, secrets=(), is_old=False, **pod):
     """The findings are those that the mirror's own code derives from `explained`."""
     explained = {"image": IMAGE, "node": "n1", "parts": []} | (explained or {})
 
     def findings():
-        found = image_findings(explained, check_registry=lambda _: registry)
-        return [{"summary": one.summary, "remedy": one.remedy} for one in found if one.level != "ok"]
+        found = map(finding_shape, image_findings(explained, check_registry=lambda _: registry))
+        return [{key: one[key] for key in one if key != "image_cause" or not is_old} for one in found]
 
     found = workload(IMAGE, **pod)
     [pull] = pulls_of(found, events)
     mirror = MirrorAccount(
         started_at=EPOCH + mirror_at, explained=explained, now=EPOCH + NOW, findings=findings
     )
-    return diagnose(pull, mirror, node="n1", missing_secrets=missing_pull_secrets(found, events))
+    login = login_for(IMAGE, dict.fromkeys(secrets), missing=missing_pull_secrets(found, events))
+    return diagnose(pull, mirror, node="n1", read_login=lambda: login)
+
+
+def why_failed(error, probe=HEALTHY_REGISTRY, explained=None, **options):
+    explained = explained or {"unfinished": 5}
+    return why([PULLING, failed(1, error)], explained, registry=probe, state=BACKING_OFF, **options)
 
 
 def test_a_quick_pull_has_its_sources_and_no_reason():
@@ -61,6 +87,14 @@ def test_a_quick_pull_has_its_sources_and_no_reason():
 
     assert (found.level, found.waited_s, found.reason) == ("ok", 0.85, "")
     assert found.source == "12.0 MB from n2 and n3, 2.0 kB from the registry"
+
+
+def test_the_manifests_from_the_registry_are_no_failure_to_share():
+    manifest = {"role": "manifest", "size": 423, "platform": "", "holders": [], "decision": {}}
+
+    found = why([PULLING, pulled(1, "1s")], record(1, 1, upstream=423, peers=MB) | {"parts": [manifest]})
+
+    assert (found.source, found.upstream) == ("1.0 MB from n2 and n3", 423)
 
 
 def test_a_node_that_gave_way_says_why():
@@ -138,10 +172,11 @@ def test_a_bypass_is_the_reason_only_if_peers_did_not_send_the_image():
             "it waited 1m3s behind other pulls on the node",
         ),
         (
-            [failed(1, "503", 2), pulled(42, "2s")],
+            [failed(1, response(503), 2), pulled(42, "2s")],
             record(42, 2, peers=MB),
             42,
-            "2 failed attempts and the kubelet's back-off took 40.0 s",
+            "2 failed attempts and the kubelet's back-off took 40.0 s; in the last failure, the registry, or "
+            "a server in front of it, fails (HTTP 503)",
         ),
     ],
 )
@@ -162,47 +197,97 @@ def test_a_running_pull_shows_what_has_arrived():
 @pytest.mark.parametrize(
     "explained", [{"unfinished": 30.0}, {"resolution": {"source": "upstream", "why": "no holder"}}]
 )
-def test_a_failed_pull_has_the_registrys_error_as_the_mirror_found_it(explained):
-    down = RegistryReport(RegistryStatus.FAILING, "cannot connect to registry.test", "check it")
+def test_a_probe_stands_in_for_a_hidden_error(explained):
+    found = why_failed(HIDDEN, probed("unreachable"), explained)
 
-    found = why([PULLING, failed(1, "404 Not Found")], explained, registry=down, state=BACKING_OFF)
-
-    assert (found.level, found.reason, found.remedy) == (
-        "fail",
-        "cannot connect to registry.test",
-        "check it",
-    )
-    assert found.error == "404 Not Found"
+    assert (found.level, found.cause, found.error) == ("fail", "unreachable", HIDDEN)
+    assert "the result of a test" in found.reason
 
 
-def test_a_ban_outranks_a_missing_pull_secret():
-    banned = RegistryReport(RegistryStatus.BLOCKED, "blocked (403 with a web page)", "ask the registry")
-    missing = event(0, "FailedToRetrieveImagePullSecret", "Unable to retrieve some image pull secrets (a)")
-
-    found = why([missing, failed(1, "403 Forbidden")], {"unfinished": 30}, registry=banned, state=BACKING_OFF)
-
-    assert (found.reason, found.remedy) == (banned.summary, banned.remedy)
-
-
-def test_a_403_that_the_mirror_does_not_explain_may_also_be_a_ban():
-    assert "blocks the node's address" in why([failed(1, "403 Forbidden")], state=BACKING_OFF).remedy
-
-
-def test_a_failure_that_the_mirror_cannot_repeat_has_the_kubelets_error():
-    found = why([PULLING, failed(1, "401 Unauthorized")], {"unfinished": 30.0}, state=BACKING_OFF)
-
-    assert found.reason == "401 Unauthorized"
-    assert "imagePullSecrets" in found.remedy
+@pytest.mark.parametrize(
+    ("error", "probe", "secrets", "cause"),
+    [
+        (HIDDEN, probed("denied", status=401), [], "denied"),
+        (HIDDEN, probed("denied", status=401), ["regcred"], "hidden"),
+        (HIDDEN, probed("not-found", status=404), ["regcred"], "hidden"),
+        (HIDDEN, probed("untested"), [], "hidden"),
+        (HIDDEN, HEALTHY_REGISTRY, [], "hidden"),
+        (HIDDEN_DOWNLOAD, probed("rate-limit", status=429, is_resolved=True), [], "rate-limit"),
+        (HIDDEN_DOWNLOAD, probed("denied", status=401), [], "hidden-download"),
+        (HIDDEN_DOWNLOAD, probed("unreachable"), [], "hidden-download"),
+    ],
+)
+def test_a_probe_stands_in_only_for_a_step_that_the_pod_takes_alike(error, probe, secrets, cause):
+    assert why_failed(error, probe, secrets=secrets).cause == cause
 
 
-def test_a_ca_that_only_the_mirror_lacks_explains_no_slow_or_failed_pull():
-    finding = explain_unknown_issuer(None, "registry.test", is_trusted=True)
-    untested = RegistryReport(RegistryStatus.UNTESTED, finding.summary, finding.remedy)
+@pytest.mark.parametrize("probe", ["unknown-ca", "untested", "unreachable", "denied", "not-found", "policy"])
+@pytest.mark.parametrize(
+    ("error", "cause"),
+    [
+        (response(429), "rate-limit"),
+        (response(500), "server-error"),
+        ("x509: certificate has expired or is not yet valid", "certificate-expired"),
+        ("net/http: timeout awaiting response headers", "timeout"),
+        ("failed to copy: write /data: no space left on device", "disk-full"),
+    ],
+)
+def test_a_probe_never_contradicts_the_pods_error(error, cause, probe):
+    found = why_failed(error, probed(probe))
 
-    slow = why([PULLING, pulled(40, "40s")], record(40, 39, upstream=8 * MB), registry=untested)
-    missing = why([PULLING, failed(1, "not found")], {"unfinished": 30}, registry=untested, state=BACKING_OFF)
+    assert (found.cause, found.reason) == (cause, why_failed(error).reason)
 
-    assert (slow.reason, missing.reason) == ("the registry is slow", "not found")
+
+def test_a_probe_says_more_about_the_same_status():
+    banned = probed("node-blocked", status=403)
+
+    assert why_failed(response(403), banned).cause == "node-blocked"
+    assert why_failed(response(401), banned).cause == "denied"
+    assert "blocks the node's address" in why_failed(response(403)).remedy
+
+
+@pytest.mark.parametrize("state", ["arriving", "stopped"])
+def test_the_pace_of_a_download_does_not_explain_a_failure(state):
+    found = why_failed("something new", explained=record(NOW, 60, upstream=MB, state=state))
+
+    assert (found.cause, found.reason, found.remedy) == ("unknown", "the cause is unknown", "")
+    assert found.error == "something new"
+
+
+def test_a_probe_explains_a_pull_that_hangs_but_not_one_that_has_succeeded():
+    down = probed("unreachable")
+
+    hanging = why([PULLING], {"unfinished": NOW}, registry=down, state=CREATING)
+    finished = why([PULLING, pulled(40, "40s")], record(40, 39, upstream=8 * MB), registry=down)
+
+    assert hanging.reason.startswith("cannot connect to registry.test")
+    assert finished.reason.startswith("downloading 8.0 MB from the registry")
+
+
+def test_a_ca_that_only_the_mirror_lacks_explains_no_slow_pull():
+    slow = why([PULLING, pulled(40, "40s")], record(40, 39, upstream=8 * MB), registry=probed("untested"))
+
+    assert slow.reason == "the registry is slow"
+
+
+def test_the_findings_of_an_older_mirror_are_shown_and_decide_nothing():
+    found = why_failed(response(429), probed("unreachable"), is_old=True)
+
+    assert found.cause == "rate-limit"
+    assert found.findings == [
+        {
+            "summary": f"the pull of {IMAGE} is unfinished after 5 s: {probed('unreachable').reason}",
+            "remedy": probed("unreachable").remedy,
+        }
+    ]
+    assert why_failed(response(429), probed("unreachable")).findings == []
+
+
+@pytest.mark.parametrize(("error", "is_suggested"), [(f"{IMAGE}: not found", True), (response(401), False)])
+def test_a_name_is_suggested_only_if_the_registry_lacks_this_one(error, is_suggested):
+    found = why_failed(error, explained={"similar": ["registry.test/app:v0"]})
+
+    assert ("did you mean registry.test/app:v0" in found.remedy) == is_suggested
 
 
 def test_without_events_the_mirrors_record_still_names_the_source():
@@ -220,7 +305,7 @@ def running(since):
 
 
 def test_a_pod_that_recovered_after_its_events_were_dropped_is_not_pulling():
-    found = why([PULLING, failed(1, "401 Unauthorized", 5)], state=running(90))
+    found = why([PULLING, failed(1, response(401), 5)], state=running(90))
 
     assert (found.state, found.waited_s, found.is_estimate) == ("pulled", 90, True)
     assert found.reason.startswith("at least 5 failed attempts")
@@ -268,9 +353,9 @@ def test_the_error_in_the_status_outranks_an_older_event():
 @pytest.mark.parametrize(
     ("failure", "is_named"),
     [
-        (failed(1, "401 Unauthorized"), True),
-        (failed(1, "503"), False),
-        (failed(90, "401 Unauthorized"), False),
+        (failed(1, response(401)), True),
+        (failed(1, response(503)), False),
+        (failed(90, response(401)), False),
     ],
 )
 def test_a_missing_pull_secret_is_the_reason_for_a_refusal_until_it_is_created(failure, is_named):
@@ -294,70 +379,51 @@ def test_each_image_is_listed_once_in_the_kubelets_order():
 
 
 @pytest.mark.parametrize(
-    ("probe", "error", "origin", "is_lost"),
+    ("error", "origin", "secrets", "cause", "offers_outage"),
     [
-        (RegistryStatus.NOT_FOUND, f"{IMAGE}: not found", "pulled", True),
-        (RegistryStatus.DENIED, f"{IMAGE}: not found", "pulled", True),
-        (RegistryStatus.DENIED, f"{IMAGE}: not found", "retagged", False),
-        (RegistryStatus.DENIED, "401 Unauthorized", "pulled", False),
-        (RegistryStatus.DENIED, "no match for platform in manifest: not found", "pulled", False),
+        (f"{IMAGE}: not found", "pulled", ["regcred"], "not-served", True),
+        (f"{IMAGE}: not found", "pulled", [], "not-served", False),
+        (f"{IMAGE}: not found", "retagged", ["regcred"], "not-found", False),
+        (response(401), "pulled", ["regcred"], "denied", False),
+        (response(500), "pulled", ["regcred"], "server-error", True),
+        ("no match for platform in manifest: not found", "pulled", [], "platform", False),
     ],
 )
-def test_an_image_that_the_registry_has_lost_is_not_blamed_on_the_pod(probe, error, origin, is_lost):
-    explained = {
-        "unfinished": 5,
-        "resolution": {"source": "upstream", "outage_cover": True, "inputs": {"image": origin}},
-        "parts": [{"platform": "", "holders": [{"name": "n2", "kind": "complete"}]}],
-    }
-    registry = RegistryReport(probe, "refused", "check the image name and the pod's imagePullSecrets")
+def test_an_outage_is_no_remedy_for_a_pod_that_may_lack_a_login(error, origin, secrets, cause, offers_outage):
+    explained = HELD | {"resolution": HELD["resolution"] | {"inputs": {"image": origin}}}
 
-    found = why([PULLING, failed(1, error)], explained, registry=registry, state=BACKING_OFF)
+    found = why_failed(error, probed("denied", status=401), explained, secrets=secrets)
 
-    assert found.remedy.startswith("the registry has lost the image, which is still on n2") == is_lost
-    assert ("imagePullSecrets" in found.remedy) != is_lost
-    assert "outage start registry.test/app " in found.remedy
+    assert (found.cause, "outage start registry.test/app " in found.remedy) == (cause, offers_outage)
 
 
-@pytest.mark.parametrize(
-    "error", ["unexpected status: 500 Internal Server Error", "net/http: timeout awaiting response headers"]
-)
-def test_the_refusal_of_a_probe_is_not_blamed_on_a_secret_that_gets_further(error):
-    explained = {
-        "unfinished": 5,
-        "resolution": {"source": "upstream", "outage_cover": True, "inputs": {"image": "pulled"}},
-        "parts": [{"platform": "", "holders": [{"name": "n2", "kind": "complete"}]}],
-    }
-    registry = RegistryReport(
-        RegistryStatus.DENIED, "refused", "check the image name and the pod's imagePullSecrets"
-    )
+def test_a_failed_pull_also_says_why_peers_did_not_help():
+    refusal = {"source": "upstream", "unknown_login": True, "why": "policy", "remedy": "use another secret"}
 
-    found = why([PULLING, failed(1, error)], explained, registry=registry, state=BACKING_OFF)
+    found = why_failed("connection refused", probed("unreachable"), {"unfinished": 5, "resolution": refusal})
 
-    assert found.reason == error
-    assert [one in found.remedy for one in ("`login`", "outage start", "imagePullSecrets")] == [
-        True,
-        True,
-        False,
-    ]
+    assert (found.cause, found.bypass, found.bypass_remedy) == ("unreachable", "policy", "use another secret")
 
 
-def test_a_refusal_by_the_policy_comes_before_the_outage():
-    refusal = {
-        "source": "upstream",
-        "unknown_login": True,
-        "why": DeclineReason.UNKNOWN_LOGIN.words(),
-        "remedy": "use another secret",
-    }
-    explained = {"unfinished": 5, "resolution": refusal, "parts": []}
-    registry = RegistryReport(RegistryStatus.FAILING, "cannot connect", "check the proxy")
-
-    found = why([PULLING, failed(1, "connection refused")], explained, registry=registry, state=BACKING_OFF)
-
-    assert ("the policy `login`" in found.reason, found.remedy) == (True, "use another secret")
+def warning(when, reason, message):
+    return event(when, reason, message) | {"type": "Warning"}
 
 
-URL = "https://registry.test/v2/app/manifests/sha256:0123"
-DOWNLOAD = "failed to copy: httpReadSeeker: failed open:"
+def test_a_sandbox_image_fails_the_pod_until_the_kubelet_gets_further():
+    pod = workload(IMAGE, state=CREATING)
+    pod["status"]["phase"] = "Pending"
+    error = 'failed to get sandbox image "pause:3.6": failed to pull image "pause:3.6": connection refused'
+    sandbox = warning(-5, "FailedCreatePodSandBox", f"Failed to create pod sandbox: {error}")
+    network = warning(-2, "FailedCreatePodSandBox", "no IP addresses")
+
+    first, _ = pulls_of(pod, [sandbox])
+
+    assert (first.image, first.state, first.error) == ("pause:3.6", "failed", "connection refused")
+    assert [one.image for one in pulls_of(pod, [sandbox, PULLING])] == [IMAGE]
+    assert [one.image for one in pulls_of(pod, [sandbox, network])] == [IMAGE]
+    assert other_wait(pod, [sandbox, network]) == "FailedCreatePodSandBox: no IP addresses"
+
+
 NAME_ERRORS = {
     "1.6": "pulling from host registry.test:443 failed with status code [manifests v1]: {status}",
     "2.4": f"failed to resolve image: unexpected status from HEAD request to {URL}: {{status}}",
@@ -371,15 +437,8 @@ DOWNLOAD_ERRORS = {
 
 def why_private(error, holders=("n2",)):
     """Diagnose a pull from a registry that tells the mirror's probe only that it needs a login."""
-    explained = {
-        "unfinished": 5,
-        "resolution": {"source": "upstream", "outage_cover": True, "inputs": {"image": "pulled"}},
-        "parts": [{"platform": "", "holders": [{"name": name, "kind": "complete"} for name in holders]}],
-    }
-    denied = RegistryReport(
-        RegistryStatus.DENIED, "refused", "check the image name and the pod's imagePullSecrets"
-    )
-    return why([PULLING, failed(1, error)], explained, registry=denied, state=BACKING_OFF)
+    explained = HELD if holders else HELD | {"parts": []}
+    return why_failed(error, probed("denied", status=401), explained, secrets=["regcred"])
 
 
 @pytest.mark.parametrize("version", DOWNLOAD_ERRORS)
@@ -407,9 +466,9 @@ def test_a_refused_download_is_explained_by_the_registrys_message(version, statu
 def test_a_refused_name_is_explained_by_its_status_alone(version, status, may_be_login):
     found = why_private(NAME_ERRORS[version].format(status=status))
 
-    assert found.reason.endswith(f"(HTTP {status})")
+    assert f"(HTTP {status})" in found.reason
     assert "policy" in found.remedy
-    assert ("imagePullSecrets" in found.remedy) == may_be_login
+    assert ("pull secret" in found.reason) == may_be_login
 
 
 def test_a_long_message_is_shortened_to_one_line():
@@ -425,13 +484,11 @@ def test_a_long_message_is_shortened_to_one_line():
     "error", [f"{IMAGE}: not found", f"{DOWNLOAD} content at {URL} not found: not found"]
 )
 def test_a_private_image_that_is_not_found_may_be_missing_from_a_cache(error, holders):
-    found = why_private(error, holders)
-
-    assert found.reason == error
-    assert "proxy cache" in found.remedy
+    assert "proxy cache" in why_private(error, holders).remedy
 
 
-def test_the_mirrors_own_502_is_not_taken_for_the_registrys_failure():
-    found = why_private(f"{DOWNLOAD} {URL}: 502 Bad Gateway: the mirror left this download to the registry")
-
-    assert found.remedy.startswith("the registry's policy may block the image")
+@pytest.mark.parametrize(
+    "phrase", ["Too Many Requests", "upstream: x509: certificate has expired, not found"]
+)
+def test_words_that_a_server_has_chosen_do_not_decide_the_cause(phrase):
+    assert why_failed(f"{response(429)} {phrase}\nunknown: no space left on device").cause == "rate-limit"

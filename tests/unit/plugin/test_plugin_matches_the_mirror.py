@@ -8,14 +8,24 @@ import click
 import pytest
 
 import imagebuild
-from kubectl_spegel_gossip import diagnosis, eviction, main, pull_secrets, refusals, session, startup_taint
+from kubectl_spegel_gossip import (
+    causes,
+    diagnosis,
+    eviction,
+    main,
+    pull_error,
+    pull_secrets,
+    session,
+    startup_taint,
+)
 from spegel_gossip.cli import prefetch
 from spegel_gossip.cli.main import cli
 from spegel_gossip.config import SETTINGS, STARTUP_TAINT_TIMEOUT, default_of
 from spegel_gossip.config.values import parse_interval
+from spegel_gossip.diagnostics.doctor import causes as doctor_causes
 from spegel_gossip.diagnostics.doctor import image
-from spegel_gossip.diagnostics.doctor import refusals as doctor_refusals
 from spegel_gossip.kube import taint_lease, taints
+from spegel_gossip.net.error_bodies import MAX_REASON_LENGTH
 from spegel_gossip.stores.containerd.disk.rule import IMPORT_FLOOR
 
 NOT_FOR_A_LAPTOP = {"run", "demo", "pull", "push", "serve", "gc", "cleanup", "untaint"}
@@ -60,12 +70,19 @@ def test_shared_constants_agree():
     assert startup_taint.POLICY_ANNOTATION == taint_lease.POLICY_ANNOTATION
     assert startup_taint.SLOT_DURATION == taint_lease.SLOT_DURATION
     assert startup_taint.REMOVED_EVENT == taints.REMOVED_EVENT
+    assert startup_taint.KEY_ANNOTATION == taints.KEY_ANNOTATION
 
 
-def test_both_recognise_and_answer_a_refusal_alike():
-    shared = {name: value for name, value in vars(doctor_refusals).items() if name.isupper()}
+def test_both_recognise_a_refusal_alike():
+    assert causes.POLICY_WORDS == doctor_causes.POLICY_WORDS
+    assert causes.BACKEND_WORDS == doctor_causes.BACKEND_WORDS
+    assert pull_error.MAX_QUOTE_LENGTH == MAX_REASON_LENGTH
 
-    assert {name: getattr(refusals, name) for name in shared} == shared
+
+def test_the_plugin_relies_only_on_codes_that_the_mirror_has():
+    used = {"served", "denied", "not-found", *(code for one in causes.CAUSES for code in one.refined_by)}
+
+    assert used <= {one.code for one in doctor_causes.CAUSES if one.basis == "probe"}
 
 
 @pytest.mark.parametrize(

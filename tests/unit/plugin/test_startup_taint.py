@@ -5,6 +5,7 @@ import pytest
 from fakes.kube_objects import EPOCH, at, event, mirror_pod, node, workload
 from kubectl_spegel_gossip.releases import Release
 from kubectl_spegel_gossip.startup_taint import (
+    KEY_ANNOTATION,
     POLICY_ANNOTATION,
     REMOVED_EVENT,
     SLOT_DURATION,
@@ -80,6 +81,7 @@ def test_a_node_is_stranded_after_the_timeout_or_without_a_release(key, releases
         pytest.param(30, 20, [], 0, id="scheduled before"),
         pytest.param(900, 20, [], 0, id="scheduled long after"),
         pytest.param(121, 20, [{"operator": "Exists"}], 0, id="tolerated"),
+        pytest.param(121, 20, [{"key": "mine", "operator": "Exists"}], 0, id="tolerated by its key"),
     ],
 )
 def test_the_taint_is_blamed_only_for_the_wait_that_it_ended(scheduled, ready, tolerations, expected):
@@ -90,7 +92,11 @@ def test_the_taint_is_blamed_only_for_the_wait_that_it_ended(scheduled, ready, t
     ]
     joined["status"]["conditions"][0]["lastTransitionTime"] = at(ready)
 
-    assert taint_wait(pod, joined, [event(120, REMOVED_EVENT, "Removed the taint mine")]).seconds == expected
+    old, new = event(120, REMOVED_EVENT, "removed"), event(120, REMOVED_EVENT, "removed")
+    new["metadata"]["annotations"] = {KEY_ANNOTATION: "mine"}
+
+    assert taint_wait(pod, joined, [new], [release(key="other")]).seconds == expected
+    assert taint_wait(pod, joined, [old], [release()]).seconds == expected
 
 
 @pytest.mark.parametrize(

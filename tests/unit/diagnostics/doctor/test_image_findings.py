@@ -2,13 +2,14 @@ from __future__ import annotations
 
 import pytest
 
+from fakes.probes_of_doctor import probed
 from spegel_gossip.diagnostics.admin.shapes import (
     DecisionShape,
     ExplainedHolderShape,
     ExplainedPartShape,
     ExplainShape,
 )
-from spegel_gossip.diagnostics.doctor.image import RegistryReport, RegistryStatus, image_findings
+from spegel_gossip.diagnostics.doctor.image import image_findings
 from spegel_gossip.diagnostics.explain import from_registry
 from spegel_gossip.endpoint.rules import FilteredError
 from spegel_gossip.util.findings import Level
@@ -131,7 +132,8 @@ def test_the_slow_source_is_named() -> None:
     assert {one.level for one in (by_peer, by_registry, stuck)} == {Level.WARN}
     assert by_peer.summary.startswith("b is slow: nginx is here")
     assert by_registry.summary.startswith("the registry is slow: nginx is here")
-    assert stuck.summary == "the registry is slow: nginx is not fully downloaded after 40 s: no data received"
+    assert stuck.summary.startswith("the registry is slow, unless the pull has failed: nginx is not fully")
+    assert stuck.image_cause.reason == "the registry is slow"
 
 
 def test_a_pull_that_stopped_is_not_blamed_on_a_source() -> None:
@@ -143,14 +145,14 @@ def test_a_pull_that_stopped_is_not_blamed_on_a_source() -> None:
 
 def test_a_registry_error_explains_a_slow_pull() -> None:
     def ask(_method):
-        return RegistryReport(RegistryStatus.FAILING, "r.lab takes 5 s to respond", "check r.lab")
+        return probed("slow-response")
 
     slow = pulled(seconds=40.0, upstream=8_000_000, peers=0, senders=[])
     (by_registry,) = image_findings(slow, check_registry=ask)
     (by_peer,) = image_findings(pulled(seconds=40.0), check_registry=ask)
 
-    assert by_registry.remedy == "check r.lab"
-    assert "r.lab" not in by_peer.remedy
+    assert by_registry.image_cause.code == "slow-response"
+    assert by_peer.image_cause.code == "slow-peers"
 
 
 def test_the_registry_is_not_blamed_if_a_holder_is_unreachable() -> None:
@@ -236,18 +238,18 @@ def test_a_peer_that_relayed_a_slow_registry_is_not_blamed():
 
 
 @pytest.mark.parametrize(
-    ("source", "method", "status", "level"),
+    ("source", "method", "code", "level"),
     [
-        ("peer", "HEAD", RegistryStatus.OK, Level.OK),
-        ("peer", "HEAD", RegistryStatus.NOT_FOUND, Level.WARN),
-        ("upstream", "GET", RegistryStatus.DENIED, Level.OK),
-        ("upstream", "GET", RegistryStatus.FAILING, Level.WARN),
+        ("peer", "HEAD", "served", Level.OK),
+        ("peer", "HEAD", "not-found", Level.WARN),
+        ("upstream", "GET", "denied", Level.OK),
+        ("upstream", "GET", "unreachable", Level.WARN),
     ],
 )
-def test_the_registry_is_checked_for_what_the_next_pull_needs_from_it(source, method, status, level):
+def test_the_registry_is_checked_for_what_the_next_pull_needs_from_it(source, method, code, level):
     shape = explained({"source": source, "members": ["b"], "why": ""})
     shape["resolution"] = from_registry("it is up")
-    reports = {method: RegistryReport(status, "summary", "remedy")}
+    reports = {method: probed(code)}
 
     (finding,) = image_findings(shape, check_registry=reports.pop)
 
@@ -268,42 +270,61 @@ def test_a_rate_limit_is_reported_unless_the_cluster_has_the_complete_image(sour
     shape["parts"][0].update(role=role, holders=holders)
     shape["resolution"] = from_registry("it is up")
     reports = {
-        "HEAD": RegistryReport(),
-        "GET": RegistryReport(RegistryStatus.FAILING, "rate limited", "wait"),
+        "HEAD": probed("served"),
+        "GET": probed("rate-limit"),
     }
 
     (finding,) = image_findings(shape, check_registry=reports.pop)
 
-    assert (finding.level, finding.remedy) == (Level.WARN, "wait")
+    assert (finding.level, finding.image_cause.code) == (Level.WARN, "rate-limit")
 
 
 @pytest.mark.parametrize(
-    ("status", "has_cover", "holders", "is_offered"),
+    ("code", "has_cover", "holders", "is_offered"),
     [
-        (RegistryStatus.NOT_FOUND, True, ["b"], True),
-        (RegistryStatus.BLOCKED, True, ["b"], True),
-        (RegistryStatus.NOT_FOUND, False, ["b"], False),
-        (RegistryStatus.NOT_FOUND, True, [], False),
-        (RegistryStatus.FAILING, True, ["b"], False),
+        ("not-found", True, ["b"], True),
+        ("node-blocked", True, ["b"], True),
+        ("not-found", False, ["b"], False),
+        ("not-found", True, [], False),
+        ("unreachable", True, ["b"], False),
     ],
 )
 def test_a_refused_image_that_the_cluster_holds_gets_a_declaration_for_its_repository(
-    status, has_cover, holders, is_offered
+    code, has_cover, holders, is_offered
 ) -> None:
     shape = explained({"source": "peer", "members": holders, "why": ""})
     shape["resolution"] = {"source": "upstream", "members": [], "why": "", "outage_cover": has_cover}
 
-    (finding,) = image_findings(shape, check_registry=lambda _: RegistryReport(status, "refused", "check"))
+    (finding,) = image_findings(shape, check_registry=lambda _: probed(code))
 
     assert ("`spegel-gossip outage start docker.io/library/nginx --for 1h`" in finding.remedy) == is_offered
 
 
-@pytest.mark.parametrize(
-    ("status", "level"), [(RegistryStatus.PROHIBITED, Level.WARN), (RegistryStatus.DENIED, Level.OK)]
-)
-def test_a_warm_image_that_the_registry_blocks_is_reported(status, level):
+@pytest.mark.parametrize(("code", "level"), [("policy", Level.WARN), ("denied", Level.OK)])
+def test_a_warm_image_that_the_registry_blocks_is_reported(code, level):
     shape = explained() | {"warm": "ready", "resolution": from_registry("it is up")}
 
-    (finding,) = image_findings(shape, check_registry=lambda _method: RegistryReport(status, "412", "fix it"))
+    (finding,) = image_findings(shape, check_registry=lambda _method: probed(code))
 
     assert (finding.level, "is warm" in finding.summary) == (level, True)
+
+
+def test_the_bytes_of_the_manifests_are_not_listed_beside_those_from_peers():
+    shape = pulled(upstream=423)
+    shape["parts"][0].update(role="manifest", size=423)
+
+    (finding,) = image_findings(shape)
+
+    assert finding.summary.endswith(": 8.0 MB from b")
+
+
+@pytest.mark.parametrize("code", ["not-found", "denied"])
+def test_a_lost_image_is_only_a_condition_because_a_probe_has_no_login(code):
+    shape = explained({"source": "peer", "members": ["b"], "why": ""}) | {"unfinished": 5}
+    shape["resolution"] = from_registry("it is up") | {"outage_cover": True, "inputs": {"image": "pulled"}}
+
+    (finding,) = image_findings(shape, check_registry=lambda _: probed(code))
+
+    assert "without a login" in finding.summary
+    assert "if a pod that may read the image gets `not found`, the registry has lost" in finding.remedy
+    assert "only if the registry is at fault, to use the cluster's copy" in finding.remedy

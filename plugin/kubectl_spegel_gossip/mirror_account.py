@@ -1,0 +1,77 @@
+"""What a mirror knows about one image, from the JSON of its `explain` and `doctor IMAGE`, without I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+
+from kubectl_spegel_gossip.kubectl import Json
+
+
+@dataclass(frozen=True, kw_only=True)
+class MirrorAccount:
+    started_at: float | None = None
+    absence: str = ""
+    """Why the mirror on the pod's node cannot be asked, if that is so."""
+
+    is_forbidden: bool = False
+    """Whether the user lacks the rights to ask the mirror, which says nothing about the mirror itself."""
+
+    explained: Json = field(default_factory=dict)
+    """The output of `explain --json`."""
+
+    now: float
+    findings: Callable[[], Sequence[Json]] = tuple
+    """Returns what `doctor IMAGE` finds about the image. That may probe the registry, so it runs on demand.
+
+    If the node has no mirror, the findings may be those of another node.
+    """
+
+    @cached_property
+    def _findings(self) -> Sequence[Json]:
+        return self.findings()
+
+    def causes(self, basis: str) -> list[Json]:
+        """Return the causes that the mirror has found by one kind of evidence: `probe` or `pace`."""
+        found = (one["image_cause"] for one in self._findings if "image_cause" in one)
+        return [cause for cause in found if cause["basis"] == basis]
+
+    @property
+    def plain_findings(self) -> list[Json]:
+        """The problems that have no cause as data, as from a mirror before 0.16.0. They decide nothing."""
+        problems = (one for one in self._findings if one["level"] != "ok" and "image_cause" not in one)
+        return [{"summary": one["summary"], "remedy": one["remedy"]} for one in problems]
+
+    @property
+    def resolution(self) -> Json:
+        """The decision about who resolves the image's name."""
+        return Json(self.explained.get("tag", {}).get("decision") or self.explained.get("resolution", {}))
+
+    @property
+    def bypass(self) -> Json | None:
+        """The mirror's decision to leave the image to the registry, if the operator could change it."""
+        decisions = [self.resolution, *(part.get("decision", {}) for part in self._parts)]
+        return next((one for one in decisions if one.get("remedy")), None)
+
+    @property
+    def holders(self) -> list[str]:
+        """The nodes that have all of the image."""
+        of_parts = [
+            {holder["name"] for holder in part.get("holders", []) if holder["kind"] == "complete"}
+            for part in self._parts
+        ]
+        return sorted(set.intersection(*of_parts)) if of_parts else []
+
+    @property
+    def was_pulled(self) -> bool:
+        """Whether a node holds the image, and has got it from the registry under this name."""
+        return bool(self.holders) and self.resolution.get("inputs", {}).get("image") == "pulled"
+
+    @property
+    def manifest_bytes(self) -> int:
+        return sum(part["size"] for part in self._parts if part.get("role") in {"index", "manifest"})
+
+    @property
+    def _parts(self) -> Sequence[Json]:
+        return list(self.explained.get("parts", []))
