@@ -6,6 +6,7 @@ from itertools import groupby
 
 from spegel_gossip.cli.output import print_line
 from twin.attempt import Tally
+from twin.diagnoses import wrong_diagnoses
 from twin.exceptions import exception_for
 from twin.oracle import differences
 from twin.run import play
@@ -31,6 +32,8 @@ def judge(scenario, version, *, judges_time=False, save_logs=None, on_attempt=la
                 verdict.exceptions[title] += 1
             else:
                 verdict.failures.append((attempt, difference))
+        if not isinstance(attempt, Tally):
+            verdict.failures += [(attempt, difference) for difference in wrong_diagnoses(attempt)]
     return verdict
 
 

@@ -9,4 +9,4 @@ sh scripts/make containerd 2.4.3
 sh scripts/make helm
 # The scenarios mostly wait, so more run at once than there are processors.
 [ $# -gt 0 ] || exec "$venv/bin/pytest" -q -n 4 --timeout 600 -m "not matrix" tests/twin
-PYTHONPATH=tests:tests/support exec "$venv/bin/python" -u -m twin "$@"
+PYTHONPATH=plugin:tests:tests/support exec "$venv/bin/python" -u -m twin "$@"
