@@ -142,7 +142,8 @@ def _hidden_cause(attempt, difference):
     # The mirror has waited for a check in vain, now or just before.
     is_name = "registry-error" in attempt.mirrored.error
     is_slow = is_name and ("timeout)" in attempt.mirrored.error or attempt.mirrored.seconds > 1)
-    is_unsafe = story.has_settings or has_more_hosts or attempt.setup.header == "Authorization"
+    has_settings = story.has_settings or story.hosts_file == "unknown keys"
+    is_unsafe = has_settings or has_more_hosts or attempt.setup.header == "Authorization"
     has_reason = is_unsafe or is_slow
     return difference.kind == "other error" and attempt.mirrored.cause == "hidden" and has_reason
 
