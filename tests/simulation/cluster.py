@@ -331,6 +331,7 @@ class SimulatedNode:
         self.host = Host(f"10.0.0.{number + 1}", down, up, settings.latency, settings.zone, route)
         self.host.site = cluster.sites[settings.site]
         self.host.loss = settings.loss
+        self.host.queue = settings.queue
         cluster.network.hosts[self.host.ip] = self.host
         self.containerd = Containerd(
             settings.containerd,

@@ -26,6 +26,7 @@ FAR_CHANCE = 1 / 3
 TINY_LAYERS_CHANCE = 1 / 3
 BLOCKED_CHANCE = 1 / 3
 MANIFEST_TROUBLE_CHANCE = 1 / 3
+QUEUES_CHANCE = 1 / 3
 
 
 def draw(seed, sites_chance=SITES_CHANCE, far_chance=FAR_CHANCE):
@@ -38,6 +39,7 @@ def draw(seed, sites_chance=SITES_CHANCE, far_chance=FAR_CHANCE):
         scenario = NextImage(f"next {seed}").add_to(rollout.scenario())
         scenario = TinyLayers(f"tiny {seed}").add_to(scenario)
     scenario = Hosting(f"far {seed}").move_registries(scenario, far_chance)
+    scenario = Queues(f"queues {seed}").add_to(scenario)
     return Geography(f"sites {seed}").spread(scenario, sites_chance)
 
 
@@ -126,6 +128,16 @@ class TinyLayers(Dice):
         for layer in layers(f"{padded[0].name}-tiny", *sizes):
             padded.insert(self._rng.randint(1, len(padded)), layer)
         return replace(image, layers=tuple(padded))
+
+
+class Queues(Dice):
+    """Puts a queue in front of each node, from a switch's few milliseconds to a rate limiter's 100 ms."""
+
+    def add_to(self, scenario):
+        if not self._chance(QUEUES_CHANCE):
+            return scenario
+        queue = self._pick(0.005, 0.02, 0.05, 0.05, 0.1)
+        return replace(scenario, nodes=tuple(replace(node, queue=queue) for node in scenario.nodes))
 
 
 class Hosting(Dice):

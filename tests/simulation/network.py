@@ -62,6 +62,9 @@ class Host:
     is_hosted: bool = False
     """Whether connections to this host pay for a TLS handshake and for slow start."""
     loss: float = 0
+    queue: float = 0
+    """Seconds for which other incoming packets wait while a download from a registry fills `down`."""
+    queued_until: float = 0
     is_absent: bool = False
     listeners: dict = field(default_factory=dict)
     """By port: a function that takes the client's host and returns the server's end of a connection."""
@@ -77,6 +80,10 @@ class Host:
 
     def loss_to(self, other):
         return 0 if other is self or other.is_registry else self.loss
+
+    def wait_from(self, source, now):
+        """Return the seconds that a packet waits in this host's queue. The downloads pay in bandwidth."""
+        return self.queue if now <= self.queued_until and source is not self and not source.is_registry else 0
 
 
 class Network(trio.abc.SocketFactory, trio.abc.HostnameResolver):
@@ -130,7 +137,8 @@ class Network(trio.abc.SocketFactory, trio.abc.HostnameResolver):
         while self.fails(source, target, "tcp"):
             await trio.sleep(backoff)
             backoff *= 2
-        await trio.sleep(2 * self.delay(source, target))
+        waits = target.wait_from(source, self.clock.now) + source.wait_from(target, self.clock.now)
+        await trio.sleep(2 * self.delay(source, target) + waits)
         if port not in target.listeners or self.fails(source, target, "connect"):
             raise ConnectionRefusedError(errno.ECONNREFUSED, "connection refused")
         near, far = make_end(), target.listeners[port](source)
@@ -177,8 +185,10 @@ class Flow:
         self._is_sending = self._is_counted = False
         self._unread = 0
         self.queued = 0
+        self._arrives_at = 0.0
         self._congestion = None
-        if (loss := source.loss_to(target)) or source.is_hosted:
+        has_queue = (source.queue or target.queue) and source is not target and not source.is_registry
+        if (loss := source.loss_to(target)) or source.is_hosted or has_queue:
             self._congestion = CongestionWindow(2 * self._delay, loss, network.rng)
 
     def wait_for_handshake(self):
@@ -250,17 +260,29 @@ class Flow:
             link.free_at = max(link.free_at, now) + size / link.rate
             # A single packet does not wait for the other flows' turns, which stand for many packets.
             sent_at = max(sent_at, link.free_at if size > PACKET else now + size / link.rate)
+        if self._fills_queue():
+            self._target.queued_until = max(self._target.queued_until, sent_at)
+        wait = self._target.wait_from(self._source, now)
         if self._congestion:
             sent_at += self._congestion.send(size, now)
-            self._clock.call_at(sent_at + 2 * self._delay, self._acknowledged, size)
-        self._clock.call_at(sent_at, self._sent, chunks)
+            round_trip = 2 * self._delay + wait + self._source.wait_from(self._target, now)
+            self._clock.call_at(sent_at + round_trip, self._acknowledged, size)
+        self._clock.call_at(sent_at, self._sent, chunks, wait)
+
+    def _fills_queue(self):
+        """Return whether this is a download with more to send, and the receiver's link is its bottleneck."""
+        if not (self._source.is_registry and self.queued):
+            return False
+        down = self._target.down
+        return all(down.rate / down.flows < one.rate / one.flows for one in self._links if one is not down)
 
     def _acknowledged(self, size):
         self._congestion.acknowledge(size)
         self.send()
 
-    def _sent(self, chunks):
-        self._clock.call_at(self._clock.now + self._delay, self._receiver.arrive, chunks)
+    def _sent(self, chunks, wait):
+        self._arrives_at = max(self._arrives_at, self._clock.now + self._delay + wait)
+        self._clock.call_at(self._arrives_at, self._receiver.arrive, chunks)
         self._sender.refill()
         self.resume()
 
@@ -477,7 +499,8 @@ class Udp:
         network, target = self._network, self._network.hosts[address[0]]
         is_lost = network.rng.random() < self._host.loss_to(target)
         if not (is_lost or network.fails(self._host, target, "udp")):
-            arrives_at = network.clock.now + network.delay(self._host, target)
+            now = network.clock.now
+            arrives_at = now + network.delay(self._host, target) + target.wait_from(self._host, now)
             network.clock.call_at(arrives_at, self._arrive, target, bytes(data))
 
     def _arrive(self, target, data):

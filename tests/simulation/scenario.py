@@ -53,6 +53,8 @@ class Node(_Value):
     """Seconds from this node to the switch."""
     loss: float = 0
     """The share of this node's packets to other nodes that get lost. Its route to registries is clean."""
+    queue: float = 0
+    """Seconds for which packets from other nodes wait while a download from a registry fills this link."""
     zone: str = ""
     site: Site = Site("home")
     cpu: float | None = None
