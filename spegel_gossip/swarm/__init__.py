@@ -28,7 +28,8 @@ On a node that downloads a blob:
     reading     what every reader does: it asks the owner, and moves pieces
     follower    the downloads that no pull is waiting for
     regions     which owners and holders are near enough to use
-    pieces      which piece moves on which link
+    pieces      a blob's pieces, and the frames on a link
+    window      which pieces a reader takes from each source, and `supply`, which pieces a source offers
     slots       this node's leases, and containerd's download queue
     pulls       groups the requests into pulls, and reports them to their registry's owner
     pull        one pull's state machine, and `transitions`, its table

@@ -15,9 +15,11 @@ from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.swarm.contention import Contention
 from spegel_gossip.swarm.messages import REPORT_INTERVAL, Deal, NodeRole, Verdict
 from spegel_gossip.swarm.owner_choice import OwnerChoice
-from spegel_gossip.swarm.pieces import Layout, Link, PieceUpload, Supply, Want, Window
+from spegel_gossip.swarm.pieces import Layout, Want
 from spegel_gossip.swarm.regions import LOOKUP_TTL, Region
 from spegel_gossip.swarm.state import MAX_BLOBS, Failure, Fetch
+from spegel_gossip.swarm.supply import PieceUpload, Supply
+from spegel_gossip.swarm.window import Link, Window
 from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.bounded import BoundedTable
 

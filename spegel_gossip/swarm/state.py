@@ -12,8 +12,9 @@ from spegel_gossip.interfaces.keys import PackedKey
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.swarm.history import LAP_BYTES, Stopwatch
 from spegel_gossip.swarm.owner_choice import OwnerChoice
-from spegel_gossip.swarm.pieces import MIN_PIECE, STEP_BYTES, Window, piece_size
+from spegel_gossip.swarm.pieces import MIN_PIECE, STEP_BYTES, piece_size
 from spegel_gossip.swarm.schedule import Rates
+from spegel_gossip.swarm.window import Window
 
 MAX_BLOBS: Final = 1_024
 """Capacity of each table by blob: a node's leases, its early ends, and the sizes in one pull.

@@ -20,17 +20,8 @@ from spegel_gossip.interfaces.transfer import Buffers
 from spegel_gossip.net.wire.response import PeerResponse
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.swarm.messages import SILENCE_TIMEOUT
-from spegel_gossip.swarm.pieces import (
-    END,
-    FRAME,
-    MAX_PIECE,
-    Link,
-    Offer,
-    Want,
-    Window,
-    pack_frame,
-    unpack_offer_untrusted,
-)
+from spegel_gossip.swarm.pieces import END, FRAME, MAX_PIECE, Offer, Want, pack_frame, unpack_offer_untrusted
+from spegel_gossip.swarm.window import Link, Window
 from spegel_gossip.transfer.peers import Peers
 from spegel_gossip.transfer.requests import (
     BACKGROUND_HEADER,
@@ -109,12 +100,14 @@ class PeerLink:
         if self._sock is not None:
             self._heard_at = trio.current_time()
             with suppress(OSError):  # the reading task reports it
-                self._expect()
+                if not self.state.arriving.length:
+                    self._expect()
                 os.write(self._sock.fileno(), pack_frame(want))
 
     def check(self, now: float) -> None:
         """End a link whose source is silent. Call this periodically."""
-        if (self.state.is_asking or self._sock is None) and now >= self._heard_at + BATCH_TIMEOUT:
+        is_waiting = self.state.is_asking or self.state.under_way or self._sock is None
+        if is_waiting and now >= self._heard_at + BATCH_TIMEOUT:
             with suppress(OSError):
                 self._wake_at(1)
             if now >= self._heard_at + self._peers.stretched(SILENCE_TIMEOUT):
@@ -125,7 +118,7 @@ class PeerLink:
         """End the link. The connection is kept unless a run is under way."""
         self._is_closing = True
         self._unlink()
-        if self.state.taking.length:
+        if self.state.under_way:
             self._scope.cancel()
         elif not self._has_sent_end:
             self._has_sent_end = self._sock is not None
@@ -163,18 +156,21 @@ class PeerLink:
                     return
                 if offer.sent == END or (offer.sent.length and offer.sent != self.state.taking):
                     raise DecodeError("the peer sent pieces that this node did not take")
+                self.window.receive(self.state, offer, trio.current_time())
                 if offer.sent.length:
                     await self._read_run(offer, receiver)
-                self.window.receive(self.state, offer, trio.current_time())
                 if not self._is_closing:
                     receiver.send_wants()
-                if self.state.taking.length:
+                if self.state.taking.length and not self.window.depends_on(self.state):
                     break  # reading the run's start now would cost a second pass
             self._expect()
 
     async def _read_run(self, offer: Offer, receiver: PieceReceiver) -> None:
         """Read a run, and pass its pieces to the receiver, in one batch for each wake-up."""
         left = self.window.layout.length_of(*offer.sent)
+        if self.window.depends_on(self.state):  # the frame has probably come before the bytes
+            receiver.send_wants()
+            await self._wait_for(left)
         while left := left - self._read_pieces(left, offer, receiver):
             await self._wait_for(left)
 
@@ -215,9 +211,15 @@ class PeerLink:
         return self._sock.fileno()
 
     def _expect(self) -> None:
-        """Set the socket's low watermark to the requested run and its frame, or to one byte if idle."""
+        """Set the socket's low watermark to the requested run and its frame, or to one byte.
+
+        One byte is for an idle link, and for a frame that the window wants to see at once.
+        """
         run = self.state.taking
-        self._wake_at(FRAME.size + self.window.layout.length_of(*run) if run.length else 1)
+        if run.length and not self.window.depends_on(self.state):
+            self._wake_at(FRAME.size + self.window.layout.length_of(*run))
+        else:
+            self._wake_at(1)
 
     def _wake_at(self, count: int) -> None:
         if count != self._low_watermark and self._sock is not None:

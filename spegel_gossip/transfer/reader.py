@@ -86,7 +86,7 @@ class Reader(Sources):
             first, *rest = window.pieces_from(piece)
             return [first[skipped:], *rest]
         for link in self._links.values():
-            if link.state.taking.first == piece and sum(map(len, link.arrived)) > skipped:
+            if link.state.arriving.first == piece and sum(map(len, link.arrived)) > skipped:
                 self._peers.suspects.record_sender(self._digest, link.peer.name)
                 return [memoryview(b"".join(link.arrived))[skipped:]]
         return []

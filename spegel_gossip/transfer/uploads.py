@@ -20,12 +20,11 @@ from spegel_gossip.swarm.pieces import (
     MAX_FOLLOWER_WAIT,
     NONE,
     Offer,
-    PieceUpload,
     Run,
-    Supply,
     pack_frame,
     unpack_want_untrusted,
 )
+from spegel_gossip.swarm.supply import PieceUpload, Supply
 
 IDLE_TIMEOUT: Final = 60.0
 """Seconds after which a link without a frame ends. A reader sends one each second, except during a piece."""
@@ -155,7 +154,7 @@ class ActiveUpload:
 
     @property
     def is_sending_to_pull(self) -> bool:
-        """A link counts from a run's start until the reader's next frame shows that the run has arrived."""
+        """A link counts from a run's start until the reader sends a frame that takes no further run."""
         return self.link is None or (
             not self.link.upload.is_follower and self.link.upload.run_began_at is not None
         )

@@ -8,8 +8,10 @@ from engines.swarm.links import Flow
 from spegel_gossip.interfaces.keys import pack_key
 from spegel_gossip.swarm.messages import SILENCE_TIMEOUT, TICK_INTERVAL
 from spegel_gossip.swarm.node import SwarmNode
-from spegel_gossip.swarm.pieces import Link, PieceUpload
+from spegel_gossip.swarm.pieces import Want
 from spegel_gossip.swarm.state import Ending, Failure, Upstream
+from spegel_gossip.swarm.supply import PieceUpload
+from spegel_gossip.swarm.window import Link
 from spegel_gossip.transfer.config import TransferConfig
 
 CONFIG = TransferConfig()
@@ -28,6 +30,8 @@ class Connection:
     link: Link | None = None
     upload: PieceUpload = field(default_factory=PieceUpload)
     flow: Flow | None = None
+    unread_want: Want | None = None
+    """A frame that has reached the source during a run."""
     is_open: bool = True
     has_bytes: bool = False
 
@@ -231,13 +235,18 @@ class SimMirror:
 
     def on_offer(self, connection, offer):
         if connection.is_open:
-            response = connection.response
             connection.heard_at = self._clock.now
-            window, link, now = response.fetch.window, connection.link, self._clock.now
-            if sum(window.add(link, b"", now) for _ in range(offer.sent.length)):
-                self._tell_readers(response.fetch.digest)
-            window.receive(link, offer, now)
-            self._pump(response)
+            connection.response.fetch.window.receive(connection.link, offer, self._clock.now)
+            self._pump(connection.response)
+
+    def on_run(self, connection, news):
+        response, link, now = connection.response, connection.link, self._clock.now
+        window = response.fetch.window
+        if sum(window.add(link, b"", now) for _ in range(link.arriving.length)):
+            self._tell_readers(response.fetch.digest)
+        if news is not None:
+            window.receive(link, news, now)
+        self._pump(response)
 
     def _pump(self, response, *, has_waited=False):
         fetch = response.fetch
@@ -330,10 +339,13 @@ class SimMirror:
         digest, reader = connection.response.fetch.digest, connection.reader
         if connection not in self.uploads.get(digest, ()):
             return
+        if connection.flow is not None:
+            connection.unread_want = want
+            return
         supply = self.engine.supplies[digest]
         offer = supply.answer(connection.upload, want, self._clock.now)
+        self._net.send(self.host, reader.host, reader.on_offer, connection, offer)
         if not offer.sent.length:
-            self._net.send(self.host, reader.host, reader.on_offer, connection, offer)
             return
 
         def on_chunk(count, is_last):
@@ -342,8 +354,12 @@ class SimMirror:
             reader.engine.received(connection.response.fetch, count, is_streamed=False)
             if is_last:
                 connection.flow = None
-                news = supply.news(connection.upload, self._clock.now)
-                reader.on_offer(connection, offer if news is None else news._replace(sent=offer.sent))
+                next_want, connection.unread_want = connection.unread_want, None
+                if next_want is None:
+                    reader.on_run(connection, supply.news(connection.upload, self._clock.now))
+                else:
+                    reader.on_run(connection, None)
+                    self.on_want(connection, next_want)
 
         connection.flow = Flow(
             self._net, self.host, reader.host, supply.layout.length_of(*offer.sent), on_chunk

@@ -103,6 +103,38 @@ async def test_containerd_gets_a_slow_piece_as_it_arrives(nodes, running, blob, 
     assert c.from_registry == 0
 
 
+async def test_a_reader_asks_for_the_next_run_before_the_current_run_has_arrived(
+    nodes, running, blob, monkeypatch
+):
+    is_open, taken = trio.Event(), []
+
+    async def take(_throttle, count):
+        taken.append(count)
+        if sum(taken) >= 2 * piece_size(SIZE):  # the first run passes
+            await is_open.wait()
+
+    def has_two_runs():
+        fetch = second.swarm.engine.fetches.get(Digest.of(data))
+        link = fetch and fetch.window and fetch.window.links.get("a")
+        return bool(link and link.arriving.length and link.taking.length)
+
+    monkeypatch.setattr("spegel_gossip.net.splice.delivery.Throttle.take", take)
+    # No timeout makes the source look slow, or wakes the reader.
+    monkeypatch.setattr("spegel_gossip.swarm.window.RUN_SECONDS", 600)
+    monkeypatch.setattr("spegel_gossip.transfer.links.BATCH_TIMEOUT", 600)
+    first, second = await join(nodes, running, "a", "b", upload_rate=MIB)
+    data = blob(SIZE)
+    running.start_soon(partial(first.pull, data, pause_at=MIB, resume=is_open))
+    await until_true(lambda: progress(first, data) == MIB)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(pull_all, [second], data)
+        await until_true(has_two_runs)
+        is_open.set()
+
+    assert second.from_registry == 0
+
+
 @pytest.mark.parametrize("limits", [{"max_uploads": 1}, {"max_partial_uploads": 1}])
 async def test_a_reader_that_is_refused_as_busy_tries_again(nodes, running, blob, limits):
     members = await join(nodes, running, "a", "b", "c", config=replace(PATIENT, **limits))

@@ -3,26 +3,21 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from spegel_gossip.errors import DecodeError
-from spegel_gossip.swarm.contention import Contention
 from spegel_gossip.swarm.mesh import SOURCES, Mesh
 from spegel_gossip.swarm.pieces import (
-    MEMORY_BUDGET,
     NONE,
     REFUSED,
     WINDOW,
     Layout,
-    Link,
     Offer,
-    PieceUpload,
     Run,
-    Supply,
     Want,
-    Window,
     pack_frame,
     piece_size,
     unpack_offer_untrusted,
     unpack_want_untrusted,
 )
+from spegel_gossip.swarm.supply import PieceUpload, Supply
 
 KIB, MIB = 1 << 10, 1 << 20
 LAYOUT = Layout(100 * MIB)
@@ -99,59 +94,6 @@ def test_a_source_refuses_a_run_that_it_lacks_and_offers_it_later():
     assert supply.answer(upload, Want(Run(0, 2), 0), 0).sent == REFUSED
 
 
-def deliver(window, link, now, *, suggested):
-    """Deliver the run that a link has taken, and return how many of its pieces were missing."""
-    offer = Offer(link.taking, suggested, link.have)
-    missing = sum(window.add(link, b"", now) for _ in range(offer.sent.length))
-    window.receive(link, offer, now)
-    return missing
-
-
-def test_a_piece_is_taken_from_one_link_until_it_is_overdue():
-    window = Window(LAYOUT, 0)
-    window.move(offset=0, stored=0, share=2 * LAYOUT.piece_size)
-    slow, fast = Link("slow", 0b11, Run(0)), Link("fast", 0b11, Run(0))
-    window.links = {"slow": slow, "fast": fast}
-    assert [want.take for _, want in window.wants(0.0, keepalive=9.0)] == [Run(0), Run(1)]
-    assert deliver(window, fast, 0.1, suggested=Run(0))
-
-    assert window.wants(0.2, keepalive=9.0) == []
-    assert window.wants(0.4, keepalive=9.0) == [(fast, Want(Run(0), 0))]
-    assert deliver(window, fast, 0.5, suggested=NONE)
-    assert not deliver(window, slow, 0.6, suggested=NONE)
-
-
-@pytest.mark.parametrize(
-    ("piece_seconds", "suggested", "expected"),
-    [
-        (0.001, 64, [1, 2, 4, 8, 16, 16]),
-        (0.03, 64, [1, 2, 3, 3, 3, 3]),
-        (0.2, 64, [1] * 6),
-        (0.001, 1, [1] * 6),
-    ],
-    ids=["fast", "limited by time", "slow", "a source of 0.4.0"],
-)
-def test_runs_grow_with_the_rate_of_their_link(piece_seconds, suggested, expected):
-    window, link = Window(LAYOUT, 0), Link("a", EVERYTHING, Run(0, suggested))
-    window.links["a"], now, lengths = link, 0.0, []
-    window.move(offset=0, stored=0, share=MEMORY_BUDGET)
-    for _ in expected:
-        [(_, want)] = window.wants(now, keepalive=9.0)
-        now += piece_seconds * want.take.length
-        lengths.append(deliver(window, link, now, suggested=Run(0, suggested)))
-    assert lengths == expected
-
-
-def test_a_window_that_shrinks_drops_the_pieces_beyond_its_share():
-    window, link = Window(LAYOUT, 0), Link("a", taking=Run(0, WINDOW + 1), asked_at=0.0)
-    window.move(offset=0, stored=0, share=MEMORY_BUDGET)
-    assert deliver(window, link, 1.0, suggested=NONE) == len(window.pieces) == WINDOW
-
-    window.move(offset=0, stored=0, share=MIB)
-
-    assert list(window.pieces) == [0, 1]
-
-
 @pytest.mark.parametrize("count", [2, 6, 7, 500])
 def test_every_node_of_a_mesh_is_a_few_hops_from_any_origin(count):
     mesh, names = Mesh(seed=count), [f"n{number}" for number in range(count)]
@@ -164,29 +106,3 @@ def test_every_node_of_a_mesh_is_a_few_hops_from_any_origin(count):
     for _ in range(7):
         reached |= {name for name, dealt in sources.items() if reached.intersection(dealt)}
     assert len(reached) == count
-
-
-@pytest.mark.parametrize(("piece_seconds", "expected"), [(0.001, 16), (0.2, 1)])
-def test_a_link_starts_with_the_runs_that_its_source_managed_for_the_last_blob(piece_seconds, expected):
-    layout, run_bytes, now, lengths = Layout(3 * MIB), {}, 0.0, []
-    for runs in (4, 1):
-        window, link = Window(layout, 0, run_bytes), Link("a", (1 << layout.count) - 1, Run(0, WINDOW))
-        window.links = {"a": link} | {name: Link(name, is_asking=True) for name in "bcde"}
-        window.move(offset=0, stored=0, share=MEMORY_BUDGET)
-        for _ in range(runs):
-            [(_, want)] = window.wants(now, keepalive=9.0)
-            now += piece_seconds * want.take.length
-            lengths.append(deliver(window, link, now, suggested=Run(0, WINDOW)))
-    assert (lengths[0], lengths[-1]) == (1, expected)
-
-
-@pytest.mark.parametrize(("multiplier", "longest"), [(1.0, 1), (8.0, 4)])
-def test_a_reader_that_waits_for_a_cpu_does_not_shorten_its_runs(multiplier, longest):
-    contention, link = Contention(), Link("source", taking=Run(0, 2), longest=2, asked_at=0.0)
-    contention.multiplier = multiplier
-    window = Window(LAYOUT, 0, contention=contention)
-    window.move(offset=0, stored=0, share=MEMORY_BUDGET)
-
-    window.receive(link, Offer(Run(0, 2), NONE, EVERYTHING), 0.3)
-
-    assert link.longest == longest

@@ -1,0 +1,69 @@
+"""A lease holder's download fills the queue in front of it, and its readers' requests wait there."""
+
+from dataclasses import replace
+from unittest import mock
+
+import pytest
+
+from simulation.long_pulls import herd
+from simulation.oracle import judge
+from simulation.scenario import MB, Image, Inspect, Node, Registry, Scenario, layers
+from simulation.warm_oracle import judge_warming
+from simulation.warm_rollouts import WARM
+from spegel_gossip.swarm.window import Window
+
+QUEUE = 0.05
+
+
+def first_herd(nodes, size):
+    """Return a scenario in which all nodes pull one new layer from a fast, unmeasured registry."""
+    app = Image("registry.test/app:v1", layers("app", size))
+    pulls = herd(app, range(len(nodes)), at=0)
+    return Scenario(tuple(nodes), (app,), tuple(pulls), (Registry(rate=10_000, latency=0.001),), age=2)
+
+
+def slowdown(scenario):
+    """Return the herd's virtual seconds, relative to those with no mirror."""
+    verdict = judge(scenario)
+    without, actual = zip(*map(verdict.seconds, range(len(scenario.events))), strict=True)
+    return max(actual) / max(without)
+
+
+def one_run_at_a_time():
+    """Make readers behave as in 0.15.0: they ask after each run, and time a run from its request."""
+    return mock.patch.object(Window, "depends_on", return_value=False)
+
+
+def test_a_queue_slows_a_pair_that_asks_for_one_run_at_a_time():
+    with one_run_at_a_time():
+        assert slowdown(first_herd([Node(down=50)] * 2, 24 * MB)) < 1.15
+        assert slowdown(first_herd([Node(down=50, queue=QUEUE)] * 2, 24 * MB)) > 1.3
+
+
+@pytest.mark.parametrize("zones", [("", ""), ("a", "b")], ids=["a reader", "a gateway"])
+def test_a_pair_keeps_its_link_full_behind_a_queue(zones):
+    assert slowdown(first_herd([Node(down=50, queue=QUEUE, zone=zone) for zone in zones], 24 * MB)) < 1.2
+
+
+@pytest.mark.parametrize(
+    ("count", "rate", "queue"),
+    [
+        (3, 200, 2 * QUEUE),
+        pytest.param(3, 400, QUEUE, marks=pytest.mark.matrix),
+        pytest.param(4, 400, QUEUE, marks=pytest.mark.matrix),
+    ],
+)
+def test_a_queue_does_not_make_an_equal_lease_holder_look_slow(count, rate, queue):
+    assert judge(first_herd([Node(down=rate, queue=queue)] * count, rate * 0.25 * MB)).copies <= 1.1
+
+
+def test_a_follower_keeps_its_link_full_behind_a_queue():
+    pair = first_herd([Node(down=50, queue=QUEUE, settings=WARM)] * 2, 24 * MB)
+    scenario = replace(pair, events=(pair.events[0], Inspect(10)))
+
+    def warmed_at():
+        return min(one.at for _, one in judge_warming(scenario).mirrored.namings if one.is_by_mirror)
+
+    with one_run_at_a_time():
+        slower = warmed_at()
+    assert warmed_at() < 0.9 * slower
