@@ -1,0 +1,71 @@
+"""`why` on what a real kubelet and real mirrors have reported. `tests/kube/test_why.py` records it."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from kubectl_spegel_gossip.causes import CAUSES
+from kubectl_spegel_gossip.diagnosis import diagnose
+from kubectl_spegel_gossip.kubelet import missing_pull_secrets, other_wait, pulls_of
+from kubectl_spegel_gossip.mirror_account import MirrorAccount
+from kubectl_spegel_gossip.pod_login import SANDBOX_LOGIN, login_for
+from kubectl_spegel_gossip.pull_secrets import full_name
+from kubectl_spegel_gossip.why import print_diagnosis
+from lab.stuck_pods import STUCK_PODS
+
+RECORDED = json.loads((Path(__file__).parents[2] / "golden/stuck-pods.json").read_text())
+
+
+def failures(name, *, has_mirror=True):
+    recorded = RECORDED[name]
+    pod, events = recorded["pod"], recorded["events"]
+    secrets = {
+        one["name"]: recorded["secrets"].get(one["name"]) for one in pod["spec"].get("imagePullSecrets", [])
+    }
+
+    def diagnosis(pull):
+        explained, findings = (
+            {full_name(image): one for image, one in recorded[key].items()}
+            for key in ("explained", "findings")
+        )
+        mirror = MirrorAccount(
+            absence="the node's mirror is not running" if STUCK_PODS[name].node == "no mirror" else "",
+            explained=explained.get(full_name(pull.image), {}),
+            findings=lambda: findings.get(full_name(pull.image), []),
+            now=recorded.get("now", 0),
+        )
+        login = login_for(pull.image, secrets, missing=missing_pull_secrets(pod, events))
+        return diagnose(
+            pull,
+            mirror if has_mirror else MirrorAccount(is_forbidden=True, now=0),
+            node="n2",
+            read_login=lambda: SANDBOX_LOGIN if pull.is_sandbox else login,
+        )
+
+    return [diagnosis(pull) for pull in pulls_of(pod, events) if pull.state == "failed"]
+
+
+@pytest.mark.parametrize("name", [name for name, case in STUCK_PODS.items() if case.cause])
+def test_a_failed_pull_gets_its_cause_and_a_remedy(name, capsys):
+    (failure,) = failures(name)
+    print_diagnosis(failure, has_events=True)
+
+    assert failure.cause == STUCK_PODS[name].cause
+    assert STUCK_PODS[name].mistakes_in(capsys.readouterr().out) == []
+
+
+@pytest.mark.parametrize("name", [name for name, case in STUCK_PODS.items() if case.cause])
+def test_without_the_mirror_the_cause_is_at_most_less_precise(name):
+    cause = STUCK_PODS[name].cause
+    broader = {one.code for one in CAUSES if one.is_hidden or cause in one.refined_by}
+
+    (failure,) = failures(name, has_mirror=False)
+
+    assert failure.cause in {"not-found" if cause == "not-served" else cause, *broader}
+
+
+@pytest.mark.parametrize("name", [name for name, case in STUCK_PODS.items() if not case.cause])
+def test_a_pod_that_waits_for_something_else_gets_its_own_status_quoted(name):
+    assert failures(name) == []
+    assert STUCK_PODS[name].mistakes_in(other_wait(RECORDED[name]["pod"], RECORDED[name]["events"])) == []
