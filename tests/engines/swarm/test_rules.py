@@ -8,7 +8,7 @@ import pytest
 from engines.swarm.containerd import Image
 from engines.swarm.herds import IMAGE, LAYER, MB, cluster, cold, in_opposite_orders, seconds_of_others, warm
 from engines.swarm.rollouts import Rollout, holder_pauses, own_disk_is_slow, registry_pauses
-from spegel_gossip.swarm import history, mesh, owner, pieces, pull, schedule, slots, turns
+from spegel_gossip.swarm import history, mesh, owner, pull, schedule, slots, supply, turns, window
 from spegel_gossip.swarm.node import SwarmNode
 from spegel_gossip.swarm.state import Fallback
 
@@ -99,9 +99,9 @@ def pieces_for_a_lone_reader():
     return 1 + swarm.between_peers
 
 
-def suggest_the_lowest(supply, _upload):
-    supply._load.clear()
-    supply._pull_load.clear()
+def suggest_the_lowest(source, _upload):
+    source._load.clear()
+    source._pull_load.clear()
 
 
 def ignore_zones(patch):
@@ -129,21 +129,21 @@ RULES = {
         5,
     ),
     "five sources": (seconds_with_a_slow_relay, lambda patch: patch.setattr(mesh, "SOURCES", 1), 1.5),
-    "window": (seconds_for_one_layer, lambda patch: patch.setattr(pieces, "WINDOW", 4), 1.3),
+    "window": (seconds_for_one_layer, lambda patch: patch.setattr(window, "WINDOW", 4), 1.3),
     "runs": (
         seconds_over_a_long_link,
-        lambda patch: patch.setattr(pieces.Window, "_limited", lambda *_: 1),
+        lambda patch: patch.setattr(window.Window, "_limited", lambda *_: 1),
         1.5,
     ),
     "least sent": (
         seconds_for_one_layer,
-        lambda patch: patch.setattr(pieces.Supply, "_withdraw_suggestion", suggest_the_lowest),
+        lambda patch: patch.setattr(supply.Supply, "_withdraw_suggestion", suggest_the_lowest),
         1.5,
     ),
-    "overdue": (seconds_with_a_slow_relay, lambda patch: patch.setattr(pieces, "OVERDUE_FACTOR", 1e9), 1.5),
+    "overdue": (seconds_with_a_slow_relay, lambda patch: patch.setattr(window, "OVERDUE_FACTOR", 1e9), 1.5),
     "urgent": (
         longest_pause_on_slow_links,
-        lambda patch: patch.setattr(pieces, "URGENT_AFTER", math.inf),
+        lambda patch: patch.setattr(window, "URGENT_AFTER", math.inf),
         1.5,
     ),
     "gateway": (copies_between_zones, ignore_zones, 2),
