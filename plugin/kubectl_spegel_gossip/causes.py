@@ -367,7 +367,7 @@ CAUSES: Final = (
     Cause(
         "blob-missing",
         (r"failed to copy: .*(content at \S+ not found|from remote: not found|: 404$)",),
-        "the image's name was resolved, but the registry lacks a part of the image",
+        "the image's name was resolved, but the registry says `not found` for a part of the image",
         "push the image again; if the registry is a proxy cache, check its upstream registry",
     ),
     Cause(

@@ -16,7 +16,8 @@ _RESPONSE: Final = re.compile(
 )
 """The message follows `Server message` in containerd 1.6, and a line break in 2.4. A `HEAD` has none."""
 
-_URL: Final = re.compile(r'https?://(?:[^/\s"]*@)?(?P<host>[^/\s"]+)[^\s"]*')
+_FAILED_REQUEST: Final = re.compile(r'\b(?:Head|Get|Post) "https?://(?:[^/\s"]*@)?(?P<host>[^/\s"]+)[^\s"]*')
+"""Only this error names the host reliably. The others can have the mirror's URL after a redirect."""
 
 
 @dataclass(frozen=True)
@@ -37,8 +38,8 @@ class PullError:
     def parse(cls, text: str) -> PullError:
         response = _RESPONSE.search(text)
         own_words = text[: response.end("status")] if response else text
-        url = _URL.search(own_words)
         if response is None:
+            url = _FAILED_REQUEST.search(text)
             return cls(
                 own_words,
                 host=url["host"] if url else "",
@@ -46,7 +47,6 @@ class PullError:
             )
         # containerd calls an error code that it does not know `unknown`.
         message = " ".join((response["message"] or "").split()).removeprefix("unknown: ")
-        # The URL may be the mirror's although the response came after a redirect, so it names no host.
         return cls(own_words, int(response["status"]), response["phrase"].strip(), message)
 
     @property

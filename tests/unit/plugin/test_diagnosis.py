@@ -492,3 +492,14 @@ def test_a_private_image_that_is_not_found_may_be_missing_from_a_cache(error, ho
 )
 def test_words_that_a_server_has_chosen_do_not_decide_the_cause(phrase):
     assert why_failed(f"{response(429)} {phrase}\nunknown: no space left on device").cause == "rate-limit"
+
+
+@pytest.mark.parametrize(
+    ("error", "is_named"),
+    [
+        ('failed to do request: Head "https://cache.test/v2/?ns=registry.test": connection refused', True),
+        (f"{DOWNLOAD} content at http://127.0.0.1:29500/v2/?ns=registry.test not found: not found", False),
+    ],
+)
+def test_a_host_from_hosts_toml_is_named_only_if_the_request_to_it_failed(error, is_named):
+    assert ("that host is in hosts.toml" in why_failed(error).reason) == is_named
