@@ -56,6 +56,19 @@ class _Recheck:
     has_recovered: bool
 
 
+@dataclass(frozen=True, slots=True)
+class _RegistryProblem:
+    cause: str
+    """The beginning of the summary, which is the same on every node."""
+
+    details: str
+    remedy: str
+
+    @property
+    def summary(self) -> str:
+        return self.cause + self.details
+
+
 class RegistryReporter:
     def __init__(
         self, probes: ProbeRunner, upstreams: Upstreams, attempts: Attempts, unix_ms: Callable[[], int]
@@ -109,9 +122,8 @@ class RegistryReporter:
         air_gapped = []
         for known, run in self._unrecovered():
             if problem := self._problem(known, run):
-                summary, remedy = problem
-                dated = f"{summary} (probed {self._age(run):.0f} s ago)"
-                yield Check.REGISTRY.warn(dated, remedy, cause=summary.partition(" (")[0])
+                dated = f"{problem.summary} (probed {self._age(run):.0f} s ago)"
+                yield Check.REGISTRY.warn(dated, problem.remedy, cause=problem.cause)
             elif self._lacks_cover(run) and not self._upstreams.is_declared_down(_whole(run.name)):
                 air_gapped.append(run.name.registry)
         yield Check.REGISTRY.ok(
@@ -184,47 +196,51 @@ class RegistryReporter:
                 cause=f"pulls of images that the cluster holds keep failing at {registry}",
             )
 
-    def _problem(self, known: KnownRegistry, run: ProbeRun) -> tuple[str, str] | None:
-        """Return the summary and the remedy of a warning about a registry, or None."""
+    def _problem(self, known: KnownRegistry, run: ProbeRun) -> _RegistryProblem | None:
         name = run.name.registry
         result = run.result
         if self._upstreams.is_declared_down(_whole(run.name)):
             return None
         declare = f"run {start_command(name)}"
         if detail := self.outage_of(_whole(run.name)):
-            return (
-                f"{name} is considered down ({detail}); the cluster serves the images that it holds",
+            return _RegistryProblem(
+                f"{name} is considered down",
+                f" ({detail}); the cluster serves the images that it holds",
                 f"check the registry; if it is up, {_FIX_PROBES}",
             )
         if result.has_unknown_hosts and run.is_awaited:
-            return (
-                f"the mirror cannot see which hosts containerd tries for {name}, so outages go undetected",
+            return _RegistryProblem(
+                f"the mirror cannot see which hosts containerd tries for {name}",
+                ", so outages go undetected",
                 "let the mirror read containerd's configuration and hosts.toml files",
             )
         # Another node's blocked probes say nothing about a probe that connects here.
         is_failing = result.contact is Contact.NONE or result.outcome.is_failure
         if known.evidence.are_probes_blocked and is_failing:
-            return (
-                f"containerd reaches {name} but the mirror's probes do not, so outages go undetected",
+            return _RegistryProblem(
+                f"containerd reaches {name} but the mirror's probes do not",
+                ", so outages go undetected",
                 "restart the mirror if the node's /etc/hosts or resolv.conf has changed; otherwise "
                 f"{_FIX_PROBES}",
             )
         if any(one.opinion is Opinion.UNSURE for one in known.evidence.runs(trio.current_time())):
-            return (
-                f"probes of {name} fail ({result.detail}), but a test pull could not confirm an outage, so "
-                "the cluster does not serve its images",
+            return _RegistryProblem(
+                f"probes of {name} fail",
+                f" ({result.detail}), but a test pull could not confirm an outage, so the cluster does not "
+                "serve its images",
                 f"if the registry is down, {declare}",
             )
         if known.token_failure and result.fails_at_token:
-            return (
-                f"the mirror's probes of {name} fail at its token service ({result.detail})",
+            return _RegistryProblem(
+                f"the mirror's probes of {name} fail at its token service",
+                f" ({result.detail})",
                 "if pulls work, allow outbound connections from the mirror to the token service too; until "
                 "then, only an outage of the whole registry is covered",
             )
         if self._lacks_cover(run) and known.has_pulled_images:
-            return (
-                f"the mirror's probes of {name} have never succeeded ({result.detail}), so its images "
-                "have no outage cover",
+            return _RegistryProblem(
+                f"the mirror's probes of {name} have never succeeded",
+                f" ({result.detail}), so its images have no outage cover",
                 f"{_FIX_PROBES}; in an outage, {declare}",
             )
         return None
