@@ -76,6 +76,9 @@ class ManifestTrouble(Dice):
             return scenario
         kind = self._pick(self._lost_storage, self._one_at_a_time, self._lost_login, self._popular_cache)
         others = range(1, min(4, len(scenario.nodes)))
+        # A lost login imitates a future containerd. With 1.x, the manual lists such a registry as a limit.
+        if kind == self._lost_login and any(one.containerd.startswith("1.") for one in scenario.nodes):
+            return scenario
         registry, images, events = kind(self._pick(*scenario.events).at, others)
         return replace(
             scenario,
