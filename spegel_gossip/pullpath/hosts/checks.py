@@ -23,7 +23,7 @@ from spegel_gossip.pullpath.hosts.document import (
     mirror_url,
 )
 from spegel_gossip.pullpath.hosts.endpoints import read_hosts
-from spegel_gossip.pullpath.hosts.parsing import UnreadableHostsError, parse_hosts_file
+from spegel_gossip.pullpath.hosts.parsing import UnreadableHostsError, needs_toml_1_1, parse_hosts_file
 from spegel_gossip.pullpath.hosts.plan import Folder, effective_folder
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Finding, Level, format_names
@@ -60,12 +60,16 @@ def _check_content(file: Path, content: bytes) -> Finding | None:
     except UneditableFileError as exc:
         error, remedy = _reason_and_remedy(file, exc)
         if is_readable and not content.startswith(BOM_UTF8):
-            return Check.HOSTS_READ.warn(
-                f"{error}, so some releases of containerd ignore it and bypass the mirror",
-                "use TOML 1.0, in which an inline table is on one line and does not end with a comma",
-            )
+            return _warn_of_syntax(error)
         return Check.HOSTS_READ.fail(f"{BYPASSED}: {error}", remedy, cause=BYPASSED)
-    return None
+    return _warn_of_syntax(f"{file} uses TOML 1.1") if needs_toml_1_1(content) else None
+
+
+def _warn_of_syntax(reason: str) -> Finding:
+    return Check.HOSTS_READ.warn(
+        f"{reason}, so some releases of containerd ignore it and bypass the mirror",
+        "use TOML 1.0, in which an inline table is on one line and does not end with a comma",
+    )
 
 
 def check_other_hosts(directories: Sequence[Path], mirror: Address) -> Iterator[Finding]:

@@ -86,27 +86,39 @@ def _document(content: bytes) -> dict[str, Any]:
     return parse_toml(content.decode())
 
 
+def needs_toml_1_1(content: bytes) -> bool:
+    """Return whether a file uses TOML 1.1. A failure to parse it would show that only before Python 3.15."""
+    text = content.decode("utf-8-sig")
+    return _as_strict_toml(text) != "".join(_tokens(text))
+
+
+def _tokens(text: str) -> Iterator[str]:
+    """Skip comments, in which containerd 1.6 allows any character. It also allows a lone carriage return."""
+    for found in _TOKEN.finditer(re.sub(r"\r\n?", "\n", text)):
+        if not found[0].startswith("#"):
+            yield found[0]
+
+
 def _as_strict_toml(text: str) -> str:
-    """Return the text in TOML 1.0, which is all that Python reads.
+    """Return the text in TOML 1.0, which every Python reads.
 
     containerd 2.4 reads TOML 1.1, in which an inline table may span lines and end with a comma, and a string
-    has two more escapes. containerd 1.6 also allows a lone carriage return, and any character in a comment.
+    has two more escapes.
     """
     parts: list[str] = []
     brackets: list[str] = []
-    for found in _TOKEN.finditer(re.sub(r"\r\n?", "\n", text)):
-        part, is_inline = found[0], brackets[-1:] == ["{"]
-        if part.startswith("#") or (is_inline and part == "\n"):
+    last_written = -1
+    for part in _tokens(text):
+        if brackets[-1:] == ["{"] and part == "\n":
             continue
         if part in {"[", "{"}:
             brackets.append(part)
         elif part in {"]", "}"} and brackets:
             brackets.pop()
-        if part == "}":
-            while parts[-1:] in ([" "], ["\t"]):
-                parts.pop()
-            if parts[-1:] == [","]:
-                parts.pop()
+        if part == "}" and parts and parts[last_written] == ",":
+            del parts[last_written]
+        if not part.isspace():
+            last_written = len(parts)
         parts.append(_ESCAPE.sub(_strict_escape, part) if part.startswith('"') else part)
     return "".join(parts)
 
