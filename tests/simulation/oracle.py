@@ -251,7 +251,9 @@ class _Judge:
         if not (failures := self._extra_failures()):
             return None
         failures = [one for one in failures if not self._lacks_runtime(one)]
-        if not failures or self._timing.meets_later_fault():
+        # Without a redirect, chance decides who gets a turn at the manifest, as it does without mirrors.
+        is_lottery = self._scenario.registry(self._registry).manifest_turn and not self._scenario.can_redirect
+        if not failures or is_lottery or self._timing.meets_later_fault():
             return LATER_FAULT
         return "corrupt copy" if all(map(self._is_first_to_find_corruption, failures)) else None
 
