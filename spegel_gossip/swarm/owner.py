@@ -534,7 +534,10 @@ def _any_owner_may_deal(entry_point: Participant, reader: Participant) -> bool:
 
     A complete copy needs no lease, so any owner may deal it. But an owner at the reader's site leaves the
     choice of a gateway to the owner in charge. An owner that has chosen a zone's gateway also deals that
-    zone's other readers, because the next owner would choose a second gateway.
+    zone's other readers, because the next owner would choose a second gateway. That still holds while the
+    gateway's containerd verifies the blob.
     """
+    if entry_point.role is NodeRole.COMMITTING:
+        return entry_point.zone == reader.zone
     needs_gateway = reader.zone.distance == 0 < entry_point.zone.distance
     return entry_point.is_gateway or (entry_point.role is NodeRole.HOLDING and not needs_gateway)

@@ -36,14 +36,15 @@ def test_a_large_layer_crosses_to_a_near_site_once():
     assert swarm.net.between_sites <= 1.1 * 20 * MB
 
 
+@pytest.mark.parametrize("size", [4 * MB, 5 * MB])
 @pytest.mark.parametrize("apart", [0.03, 0.16])
-def test_a_held_layer_enters_each_zone_of_a_site_once(apart):
-    swarm, image = sites(8, 8, apart=apart, zones=2), Image.of("held", [4 * MB] * 8)
+def test_a_held_layer_enters_each_zone_of_a_site_once(apart, size):
+    swarm, image = sites(8, 8, apart=apart, zones=2), Image.of("held", [size] * 8)
     for holder in (swarm[0], swarm[8]):
         swarm.hold(holder, image)
     swarm.pull([swarm[number] for number in range(1, 16, 2)], image)
     swarm.run()
-    assert swarm.net.between_zones <= 2 * 1.1 * 32 * MB
+    assert swarm.net.between_zones <= 2 * 1.1 * 8 * size
 
 
 def test_a_region_whose_owner_is_dead_still_gets_one_copy():
