@@ -48,7 +48,7 @@ class DockerHub:
         self._probes = probes
         self._endpoints_of = endpoints_of
         self._verdicts: BoundedTable[str, _HubVerdict] = BoundedTable(MAX_PROBED_REPOSITORIES)
-        """That of each repository's latest pull, whose index and manifest need only one probe."""
+        """The verdict for each repository's latest pull, so that its index and manifest share one probe."""
 
     def pull_began(self, name: Reference) -> None:
         self._verdicts.pop(repository_of(name), None)

@@ -1,9 +1,9 @@
 """Tells a registry that fails to send a manifest from a registry that refuses to send it.
 
 containerd has just resolved the image's name, so the registry is up and accepts the pod's login. A probe's
-failed `GET` therefore counts only if the registry answers a probe's `HEAD` too: that of the manifest, or else
-that of the name. Otherwise probes take another route than containerd, or only guests fail, and the pod may
-have met a refusal.
+failed `GET` therefore counts only if the registry answers a probe's `HEAD` too, for the manifest or for the
+pull's name. Otherwise probes take another route than containerd, or only guests fail, and the pod may have
+met a refusal.
 
 Pulls do not share this evidence, and it is not kept: it concerns one manifest, which containerd then stores.
 """
