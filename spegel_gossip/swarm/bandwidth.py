@@ -76,17 +76,13 @@ class Bandwidth:
         Behind a slow registry, an entry point sends its pieces as fast as any peer, and is idle in between.
         So the entry point's uplink must be nearly full, and at most half as fast as this node's link. The
         pull must also be so slow that it would be late if the registry could fill this node's link.
-
-        The pull must still be that slow now. A healthy entry point's link starts slowly too, because the
-        round trips of TCP's slow start and of the first runs wait in the queue behind its own download.
         """
         # An entry point has about as many readers as a reader has sources.
         uplinks = [rate * len(one.sources) for one in reading if (rate := self.slow_rate(one.origins, now))]
         flow = sum((one.offset - one.start) / max(TICK_INTERVAL, now - one.started_at) for one in reading)
         uplink, link = max(uplinks, default=math.inf), self.best(now)
-        recent_flow = sum(one.window.recent_rate(now) for one in reading if one.window is not None)
         # A full uplink carries more than the flow, because it sends some pieces twice.
-        return uplink <= min(SLOW_RATIO * flow, link / 2) and SLOW_RATIO * max(flow, recent_flow) <= link
+        return uplink <= min(SLOW_RATIO * flow, link / 2) and SLOW_RATIO * flow <= link
 
     def _source(self, name: str, now: float) -> _TimedSource:
         source = self._sources.get(name)

@@ -16,7 +16,7 @@ from __future__ import annotations
 import math
 from typing import Final, NamedTuple
 
-from spegel_gossip.swarm.bandwidth import Bandwidth
+from spegel_gossip.swarm.bandwidth import SLOW_RATIO, Bandwidth
 from spegel_gossip.swarm.contention import combined
 from spegel_gossip.swarm.history import LAP_BYTES, LAP_SECONDS, History
 from spegel_gossip.swarm.schedule import FACTOR, SLACK, Rates, Schedule
@@ -204,9 +204,20 @@ class Estimate:
             return None
         if not schedule.may_be_late(self._workload.work(), excused=self._excused()):
             return None
-        if self._bandwidth.is_behind_slow_link(reading, now):
+        if self._bandwidth.is_behind_slow_link(reading, now) and not self._link_may_recover(now):
             return Reason.LATE
         return None if is_measured else Reason.UNMEASURED
+
+    def _link_may_recover(self, now: float) -> bool:
+        """Return whether to wait for an entry point that sends slowly, but has downloaded quickly.
+
+        A healthy link starts like that, because TCP's slow start and retransmissions wait in the queue behind
+        the entry point's own download. The pull waits for as long as it could if the registry filled this
+        node's link.
+        """
+        link, download = self._bandwidth.best(now), self._history.expected(self._registry, now).total
+        is_download_quick = link / SLOW_RATIO < download < math.inf
+        return is_download_quick and self.schedule.spare(self._workload.work(), Rates(link, link)) > 0
 
     def _excused(self) -> float:
         """Return the seconds of waiting that give no reason to try an unmeasured registry.

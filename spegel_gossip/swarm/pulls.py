@@ -189,6 +189,8 @@ class Pulls:
             if rates and registry:
                 # The lap's latency is only an estimate, but no response takes less than a round trip.
                 latency = min(entry.shortest_wait, max(rates.latency, self._registry_distance(registry)))
+                # The readers of a first herd need the rate before they judge this node's link.
+                entry.has_news |= not self.history.is_measured(registry, now)
                 self.history.measured(registry, rates._replace(latency=latency), now)
             entry.pull.ingested(lease, count, now)
 

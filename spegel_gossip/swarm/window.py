@@ -56,9 +56,6 @@ With more readers, their runs fill each other's gaps. Second runs would then onl
 would send more pieces twice.
 """
 
-RECENT_PIECES: Final = 16
-"""The number of pieces over which `Window.recent_rate` is measured."""
-
 
 @dataclass(slots=True)
 class RunTimer:
@@ -156,7 +153,6 @@ class Window:
         self._length = 1
         self._times: deque[float] = deque(maxlen=TIMED_RUNS)
         self._usual_time = math.inf
-        self._arrivals: deque[float] = deque(maxlen=RECENT_PIECES)
         self._awaited = -1, 0.0
         """The piece that containerd needs next, and since when."""
 
@@ -180,12 +176,6 @@ class Window:
     def has_backlog(self) -> bool:
         """Whether a source has a piece that the window lacks and has room for."""
         return bool(self.sources_with_backlog(1))
-
-    def recent_rate(self, now: float) -> float:
-        """Return the rate at which the last `RECENT_PIECES` have arrived, or 0 if there were fewer."""
-        if len(self._arrivals) < RECENT_PIECES:
-            return 0.0
-        return (RECENT_PIECES - 1) * self.layout.piece_size / max(now - self._arrivals[0], 1e-6)
 
     def sources_with_backlog(self, count: int) -> list[str]:
         """Return the sources that have at least `count` bytes that the window lacks and has room for."""
@@ -250,7 +240,6 @@ class Window:
         if is_missing:
             self.pieces[piece] = data
             self.have |= 1 << piece
-            self._arrivals.append(now)
         if left == 1:
             if is_missing:
                 self._times.append(now - link.timer.started_at)

@@ -7,7 +7,7 @@ import pytest
 
 from simulation.long_pulls import herd
 from simulation.oracle import judge
-from simulation.scenario import MB, Image, Inspect, Node, Registry, Scenario, layers
+from simulation.scenario import MB, Image, Inspect, Node, NodeFault, Pull, Registry, Scenario, layers
 from simulation.warm_oracle import judge_warming
 from simulation.warm_rollouts import WARM
 from spegel_gossip.swarm.window import Window
@@ -20,6 +20,12 @@ def first_herd(nodes, size):
     app = Image("registry.test/app:v1", layers("app", size))
     pulls = herd(app, range(len(nodes)), at=0)
     return Scenario(tuple(nodes), (app,), tuple(pulls), (Registry(rate=10_000, latency=0.001),), age=2)
+
+
+def led_by_first_node(scenario, *faults):
+    """Let node 0 start early, so that it takes the lease."""
+    others = herd(scenario.images[0], range(1, len(scenario.nodes)), at=0.05)
+    return replace(scenario, events=(Pull(0, 0, scenario.images[0].name), *others, *faults))
 
 
 def slowdown(scenario):
@@ -55,6 +61,29 @@ def test_a_pair_keeps_its_link_full_behind_a_queue(zones):
 )
 def test_a_queue_does_not_make_an_equal_lease_holder_look_slow(count, rate, queue):
     assert judge(first_herd([Node(down=rate, queue=queue)] * count, rate * 0.25 * MB)).copies <= 1.1
+
+
+@pytest.mark.parametrize(
+    ("queue", "at", "duration"),
+    [
+        (QUEUE, 0.05, 0.9),
+        pytest.param(2 * QUEUE, 0.2, 0.5, marks=pytest.mark.matrix),
+        pytest.param(2 * QUEUE, 0.5, 0.5, marks=pytest.mark.matrix),
+    ],
+)
+def test_lost_packets_do_not_make_an_equal_lease_holder_look_slow(queue, at, duration):
+    equals = first_herd([Node(down=200, queue=queue)] * 3, 60 * MB)
+
+    assert judge(led_by_first_node(equals, NodeFault(at, 0, "tcp blocked", duration))).copies <= 1.1
+
+
+@pytest.mark.parametrize("down", [400, pytest.param(150, marks=pytest.mark.matrix)])
+def test_a_lease_holder_that_only_uploads_slowly_is_left_in_time(down):
+    nodes = Node(down=down, up=40, queue=QUEUE), *[Node(down=400, queue=QUEUE)] * 3
+
+    verdict = judge(led_by_first_node(first_herd(nodes, 60 * MB)))
+
+    assert verdict.findings + verdict.exceptions == []
 
 
 def test_a_follower_keeps_its_link_full_behind_a_queue():

@@ -32,10 +32,9 @@ def test_a_short_burst_says_nothing_about_a_link():
     assert timed(MIN_PIECE, a=[8] * 3).best(0) == 0
 
 
-def request(origin, recent_rate=1):
+def request(origin):
     """Return a request that has got one byte since time 0."""
-    window = SimpleNamespace(recent_rate=lambda _now: recent_rate)
-    return SimpleNamespace(origins=[origin], sources=[origin], start=0, offset=1, started_at=0, window=window)
+    return SimpleNamespace(origins=[origin], sources=[origin], start=0, offset=1, started_at=0)
 
 
 @pytest.mark.parametrize(
@@ -44,7 +43,3 @@ def request(origin, recent_rate=1):
 def test_one_slow_entry_point_leaves_the_link_unused(origins, is_slow):
     reading = [request(name) for name in origins]
     assert timed(slow=[1] * 3, fast=[20] * 3).is_behind_slow_link(reading, 1) == is_slow
-
-
-def test_a_link_that_only_started_slowly_is_not_slow():
-    assert not timed(slow=[1] * 3, fast=[20] * 3).is_behind_slow_link([request("slow", recent_rate=10)], 1)
