@@ -175,21 +175,24 @@ class Pull:
             self.fallback = Fallback.WHEN_STALLED
         if self.state is not State.PROBING:
             return
+        cause = self._complaint(self.fallback, now)
+        fetch = self._choose_trial(cause) if cause else None
         if not is_serving:
             self._move(Reason.REGISTRY_FAILED, now)
-        elif (cause := self._complaint(self.fallback, now)) and (fetch := self._choose_trial(cause)):
-            reading = self.workload.reading()
+        elif not self._is_promising(rate, cause or self._cause, now):
+            # This holds even if the pull has recovered, or it would probe again between all bursts of pieces.
             self._tally.trials += 1
-            if self._is_promising(rate, cause, now):
-                in_transit = sum(one.in_transit for one in reading if one.has_bytes or one is fetch)
-                self.trial = Trial(take_lease(fetch, now), in_transit, frozenset(fetch.holders))
-                self._tally.spent += fetch.remaining
-                self._move(Reason.TRIAL_STARTED, now)
-            else:
-                self._lose(now, cost=STEP_BYTES, ceiling=rate)
-                if self._estimate.is_node_slow and fetch.holders:
-                    self._history.cap(now)
-                self._move(Reason.PROBE_LOST, now)
+            self._lose(now, cost=STEP_BYTES, ceiling=rate)
+            if self._estimate.is_node_slow and fetch and fetch.holders:
+                self._history.cap(now)
+            self._move(Reason.PROBE_LOST, now)
+        elif fetch:
+            reading = self.workload.reading()
+            in_transit = sum(one.in_transit for one in reading if one.has_bytes or one is fetch)
+            self.trial = Trial(take_lease(fetch, now), in_transit, frozenset(fetch.holders))
+            self._tally.trials += 1
+            self._tally.spent += fetch.remaining
+            self._move(Reason.TRIAL_STARTED, now)
         else:
             self._move(Reason.RECOVERED, now)
 
