@@ -127,7 +127,7 @@ def overhead(_page: Results) -> str:
         gigabytes = NODES * sum(shapes.LAYERS) / 1e9
         fast = saved.median("gigabit", name, "cold, CPU seconds per GB")
         slow = saved.median("rollouts", f"slow-{name}", "cold, CPU seconds of all mirrors") / gigabytes
-        return f"{fast:.0f} to {slow:.0f}"
+        return f"{fast:.1f} to {slow:.1f}"
 
     roll_outs = ("gigabit", ""), ("rollouts", "slow-"), ("rollouts", "fast-")
     ours, spegel = (
