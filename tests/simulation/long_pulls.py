@@ -298,6 +298,18 @@ uplink_is_shared_with_another_pull = replace(
     with_measured_registry([Node()] * 4, SIXTEEN, *herd(OTHER, [3]), *herd(SIXTEEN, range(3), at=6), rate=20),
     images=(*SAMPLES, OTHER, SIXTEEN),
 )
+TRIPLE = Image("registry.test/triple:v1", layers("triple", *[6.25 * MB] * 3))
+pull_recovers_during_each_probe = replace(
+    with_measured_registry(
+        [Node()] * 4,
+        TRIPLE,
+        Pull(4.5, 3, OTHER.name),
+        Pull(5, 0, TRIPLE.name),
+        *herd(TRIPLE, [1, 2], 5.1),
+        rate=20,
+    ),
+    images=(*SAMPLES, replace(OTHER, layers=layers("other", *[19 * MB] * 3)), TRIPLE),
+)
 SERIES = [Image(f"registry.test/s{at}:v1", layers(f"s{at}", 12 * MB), held_by=(0,)) for at in range(2)]
 slow_reader_has_lost_a_trial = Scenario(
     (Node(down=200), Node(down=200), Node(down=20)),

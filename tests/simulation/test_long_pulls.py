@@ -61,6 +61,7 @@ from spegel_gossip.swarm.estimate import PATIENCE
         ("idle_reader_leaves_a_busy_lease_holder", 2),
         ("thin_uplink_to_a_private_image", 1.34),
         ("uplink_is_shared_with_another_pull", 1.07),
+        ("pull_recovers_during_each_probe", 1.12),  # two timed probes
         ("slow_reader_has_lost_a_trial", 0),
         ("only_concurrent_downloads_were_measured", 2),
         ("slow_leader_measures_after_a_small_trial", 2.05),
