@@ -211,9 +211,9 @@ class Estimate:
     def _link_may_recover(self, now: float) -> bool:
         """Return whether to wait for an entry point that sends slowly, but has downloaded quickly.
 
-        A healthy link starts like that, because TCP's slow start and retransmissions wait in the queue behind
-        the entry point's own download. The pull waits for as long as it could if the registry filled this
-        node's link.
+        A healthy link also starts slowly, because TCP's slow start and retransmissions wait in the queue
+        behind the entry point's own download. The pull waits until it has no time to spare, assuming that
+        the registry could fill this node's link.
         """
         link, download = self._bandwidth.best(now), self._history.expected(self._registry, now).total
         is_download_quick = link / SLOW_RATIO < download < math.inf

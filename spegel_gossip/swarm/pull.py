@@ -180,7 +180,7 @@ class Pull:
         if not is_serving:
             self._move(Reason.REGISTRY_FAILED, now)
         elif not self._is_promising(rate, cause or self._cause, now):
-            # This holds even if the pull has recovered, or it would probe again between all bursts of pieces.
+            # A pull that has recovered must heed the probe too, or it would probe after each burst of pieces.
             self._tally.trials += 1
             self._lose(now, cost=STEP_BYTES, ceiling=rate)
             if self._estimate.is_node_slow and fetch and fetch.holders:
