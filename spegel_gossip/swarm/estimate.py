@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 from spegel_gossip.swarm.bandwidth import SLOW_RATIO, Bandwidth
 from spegel_gossip.swarm.contention import combined
 from spegel_gossip.swarm.history import LAP_BYTES, LAP_SECONDS, History
-from spegel_gossip.swarm.schedule import FACTOR, SLACK, Rates, Schedule
+from spegel_gossip.swarm.schedule import BOUND, FACTOR, SLACK, Rates, Schedule
 from spegel_gossip.swarm.state import Lease
 from spegel_gossip.swarm.transitions import Reason
 from spegel_gossip.swarm.workload import Workload
@@ -212,12 +212,15 @@ class Estimate:
         """Return whether to wait for an entry point that sends slowly, but has downloaded quickly.
 
         A healthy link also starts slowly, because TCP's slow start and retransmissions wait in the queue
-        behind the entry point's own download. The pull waits until it has no time to spare, assuming that
-        the registry could fill this node's link.
+        behind the entry point's own download. That takes no longer for a larger image, so the link gets
+        `BOUND` seconds besides its longest pause. The pull must also have time to spare, assuming that the
+        registry could fill this node's link.
         """
         link, download = self._bandwidth.best(now), self._history.expected(self._registry, now).total
         is_download_quick = link / SLOW_RATIO < download < math.inf
-        return is_download_quick and self.schedule.spare(self._workload.work(), Rates(link, link)) > 0
+        is_starting = self.schedule.waited - self._longest_pause < BOUND
+        has_time = is_download_quick and self.schedule.spare(self._workload.work(), Rates(link, link)) > 0
+        return is_starting and has_time
 
     def _excused(self) -> float:
         """Return the seconds of waiting that give no reason to try an unmeasured registry.

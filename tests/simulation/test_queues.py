@@ -86,6 +86,26 @@ def test_a_lease_holder_that_only_uploads_slowly_is_left_in_time(down):
     assert verdict.findings + verdict.exceptions == []
 
 
+def test_a_long_pause_does_not_use_up_the_wait_for_a_lease_holder():
+    equals = first_herd([Node(down=200, queue=2 * QUEUE)] * 3, 150 * MB)
+
+    assert judge(led_by_first_node(equals, NodeFault(0.2, 0, "tcp blocked", 1.5))).copies <= 1.1
+
+
+def test_the_wait_for_a_slow_uploader_does_not_grow_with_the_image():
+    nodes = Node(down=50, up=5, queue=QUEUE), *[Node(down=50, queue=QUEUE)] * 3
+
+    # The bound allows more than 2. Readers that wait for as long as it allows reach 1.9.
+    assert slowdown(led_by_first_node(first_herd(nodes, 100 * MB))) < 1.7
+
+
+@pytest.mark.matrix
+def test_readers_leave_a_slow_uploader_while_they_can_still_share_a_download():
+    nodes = Node(down=400, up=40, queue=QUEUE), *[Node(down=400, queue=QUEUE)] * 3
+
+    assert judge(led_by_first_node(first_herd(nodes, 600 * MB))).copies <= 2.05
+
+
 def test_a_follower_keeps_its_link_full_behind_a_queue():
     pair = first_herd([Node(down=50, queue=QUEUE, settings=WARM)] * 2, 24 * MB)
     scenario = replace(pair, events=(pair.events[0], Inspect(10)))
