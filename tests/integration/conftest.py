@@ -1,6 +1,6 @@
 import pytest
 
-from fakes.virtual_time import install_clock
+from fakes.virtual_time import install_clock, running_clock  # noqa: F401
 
 
 @pytest.fixture

@@ -1,12 +1,44 @@
-"""Virtual time for tests that use loopback sockets, worker threads or blocking sleeps."""
+"""Clocks that do not depend on the machine's load, for tests with sockets, threads or blocking sleeps."""
 
 import math
+import time
+from unittest import mock
 
+import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 IDLE_SECONDS = 0.002
 """Real seconds without an event after which the process is idle. Loopback delivers as the sender writes."""
+
+LONGEST_STEP = 0.02
+"""The most seconds that `RunningClock` counts between two readings."""
+
+
+class RunningClock(trio.abc.Clock):
+    """Real time, less the pauses in which the process was stopped, collected garbage or waited for a CPU.
+
+    A test's servers share its process, so they could not have responded during such a pause either.
+    """
+
+    def start_clock(self):
+        self._now, self._read_at = 100_000.0, time.perf_counter()
+
+    def current_time(self):
+        before, self._read_at = self._read_at, time.perf_counter()
+        self._now += min(self._read_at - before, LONGEST_STEP)
+        return self._now
+
+    def deadline_to_sleep_time(self, deadline):
+        # An idle loop wakes up in time, so that its sleep does not look like a pause.
+        return min(deadline - self.current_time(), LONGEST_STEP / 2)
+
+
+@pytest.fixture(autouse=True)
+def running_clock():
+    """Make `RunningClock` the default of `trio.run`, in each suite whose conftest.py imports this fixture."""
+    with mock.patch.object(trio._core._run, "SystemClock", RunningClock):
+        yield
 
 
 def install_clock(monkeypatch):

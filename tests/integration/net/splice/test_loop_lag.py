@@ -2,11 +2,9 @@ import trio
 import trio.testing
 from prometheus_client import REGISTRY
 
-from integration.held_loop import hold_the_loop
 from spegel_gossip.net.splice.loop_lag import SAMPLE_INTERVAL, monitor_loop_lag
 
 STOPPED = 0.06
-LIMIT = 10.0
 
 
 def samples(suffix: str, **labels: str) -> float:
@@ -18,17 +16,17 @@ def late() -> float:
     return samples("count") - samples("bucket", le="0.05")
 
 
-async def test_lag_is_recorded_when_the_event_loop_is_blocked() -> None:
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(monitor_loop_lag)
-        await trio.sleep(STOPPED)
-        late_before = late()
-        # Block the event loop for longer than the sampling interval.
-        hold_the_loop(SAMPLE_INTERVAL + STOPPED)
-        with trio.fail_after(LIMIT):
-            while late() == late_before:
-                await trio.lowlevel.checkpoint()
-        nursery.cancel_scope.cancel()
+async def test_lag_is_recorded_when_the_event_loop_is_blocked(
+    mock_clock: trio.testing.MockClock, nursery: trio.Nursery
+) -> None:
+    nursery.start_soon(monitor_loop_lag)
+    await trio.testing.wait_all_tasks_blocked()
+    late_before = late()
+
+    mock_clock.jump(SAMPLE_INTERVAL + STOPPED)
+    await trio.testing.wait_all_tasks_blocked()
+
+    assert late() == late_before + 1
 
 
 async def test_an_idle_event_loop_has_no_lag(autojump_clock: trio.testing.MockClock) -> None:

@@ -50,6 +50,11 @@ class CountingDatagrams(Datagrams):
             super().send(kind, body, to=to, target=target)
 
 
+def wall_time() -> float:
+    """Return a Unix time that keeps step with trio's clock, because a purge's time depends on both."""
+    return 1_800_000_000 + trio.current_time()
+
+
 async def until_true(holds: Callable[[], bool]) -> None:
     """Wait for what happens elsewhere."""
     with trio.fail_after(WAIT_TIMEOUT):
@@ -94,7 +99,7 @@ class LookupNode:
 
     def confirm(self, tag: TagName, digest: Digest, *, ahead: float = 0.0) -> None:
         """Record that the registry has just resolved a tag, on a clock that is `ahead` seconds fast."""
-        fact = Fact(int(1000 * (time.time() + ahead)), digest)
+        fact = Fact(int(1000 * (wall_time() + ahead)), digest)
         self.lookup.facts.publish(FactKey(FactKind.CONFIRMED, str(tag)), fact)
 
     def meets(self, *others: LookupNode) -> None:
@@ -129,7 +134,7 @@ class Nodes:
         state_dir: Path | None = None,
         indexer: ImageIndexer | None = None,
         hears_declarations: bool = True,
-        clock: Callable[[], float] = time.time,
+        clock: Callable[[], float] = wall_time,
         keyring: Keyring | None = None,
         cluster: str = "test",
     ) -> LookupNode:

@@ -1,9 +1,8 @@
 import json
-import time
 
 import pytest
 
-from integration.routing.lookup.nodes import until_true
+from integration.routing.lookup.nodes import until_true, wall_time
 from spegel_gossip.membership.declarations.saved import end_saved_declarations
 from spegel_gossip.membership.declarations.table import PAUSE, PURGE, Topic, outage_of
 from spegel_gossip.net.wire.keyring import KEY_BYTES, Keyring
@@ -46,6 +45,6 @@ async def test_an_expired_outage_stays_expired_on_a_lone_node_whose_clock_goes_b
     nursery.start_soon(first.declarations.run)
     await until_true(lambda: json.loads(file.read_bytes())["declarations"][0][4] >= 0.3)
 
-    again = await nodes.make("a", state_dir=tmp_path, clock=lambda: time.time() - 3_600)
+    again = await nodes.make("a", state_dir=tmp_path, clock=lambda: wall_time() - 3_600)
 
     assert not again.declarations.has_outage("r.test")

@@ -1,13 +1,12 @@
 from __future__ import annotations
 
 import json
-import time
 from pathlib import Path
 
 import pytest
 import trio
 
-from integration.routing.lookup.nodes import LookupNode, Nodes, until_true
+from integration.routing.lookup.nodes import LookupNode, Nodes, until_true, wall_time
 from lab.process import WAIT_TIMEOUT
 from spegel_gossip.diagnostics.key_report import KeyReport
 from spegel_gossip.interfaces.content import BlobAdded, TagChanged
@@ -32,9 +31,8 @@ async def pulled(node: LookupNode, digest: Digest, tag: TagName = TAG) -> None:
 
 
 async def next_millisecond() -> None:
-    """Wait until a confirmation would be later than the latest purge. Both use the real wall clock."""
-    now = time.time()
-    await until_true(lambda: time.time() > now + 0.002)
+    """Wait until a confirmation would be later than the latest purge."""
+    await trio.sleep(0.002)
 
 
 async def until_named(node: LookupNode, digest: Digest | None, tag: TagName = TAG) -> None:
@@ -92,7 +90,7 @@ async def test_an_unresponsive_member_is_counted_as_unacknowledged(nodes: Nodes)
 @pytest.mark.parametrize("skew", [-2 * DAY, 2 * DAY])
 async def test_a_purge_takes_effect_now_although_its_node_has_a_wrong_clock(nodes: Nodes, skew: int) -> None:
     a, b = await nodes.make("a"), await nodes.make("b")
-    wrong = await nodes.make("wrong", clock=lambda: time.time() + skew)
+    wrong = await nodes.make("wrong", clock=lambda: wall_time() + skew)
     a.meets(b, wrong)
     b.meets(wrong)
     await pulled(a, OLD)
@@ -197,7 +195,7 @@ async def test_observations_and_purges_survive_a_restart(nodes: Nodes, tmp_path:
 async def test_the_purges_that_an_older_release_saved_stay_in_effect(
     nodes: Nodes, nursery, tmp_path: Path
 ) -> None:
-    hour_ago_ms = 1000 * int(time.time() - 3600)
+    hour_ago_ms = 1000 * int(wall_time() - 3600)
     purged = [[str(TAG), hour_ago_ms], [str(ALIAS), hour_ago_ms - 1000 * DAY]]
     (tmp_path / "tags.json").write_text(json.dumps({"observed": [], "purged": purged}))
     first = await nodes.make("a", state_dir=tmp_path)

@@ -1,0 +1,1 @@
+from fakes.virtual_time import running_clock  # noqa: F401
