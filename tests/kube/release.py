@@ -26,7 +26,8 @@ IMAGE = f"{HOST}/spegel-gossip:dev"
 _DEPLOY = Path(__file__).resolve().parents[2] / "deploy"
 CHART = _DEPLOY / "chart"
 ROLLED_OUT_TIMEOUT = 120.0
-ADMIN_SOCKET = Path("/var/lib/spegel-gossip/admin.sock")
+STATE_DIR = Path("/var/lib/spegel-gossip")
+ADMIN_SOCKET = STATE_DIR / "admin.sock"
 _LABEL = f"app.kubernetes.io/name={NAME}"
 
 

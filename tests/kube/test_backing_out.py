@@ -6,14 +6,13 @@ from pathlib import Path
 import pytest
 
 from kube.documents import code_block, command
-from kube.release import IMAGE, NAME, NAMESPACE, Release
+from kube.release import IMAGE, NAME, NAMESPACE, STATE_DIR, Release
 from kubectl_spegel_gossip.eviction import parse_quantity
 from kubelab.runtime import PAUSE_IMAGE
 from lab.process import CommandError, wait_until
 
 pytestmark = pytest.mark.matrix
 
-STATE_DIR = Path("/var/lib/spegel-gossip")
 ALL_AT_ONCE = "updateStrategy.rollingUpdate.maxUnavailable=100%"
 
 

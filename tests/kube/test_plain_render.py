@@ -1,17 +1,18 @@
 """`helm template | kubectl apply`, which creates the uninstall hooks beside the mirror."""
 
-from pathlib import Path
-
 import pytest
 
 from kube.documents import command
-from kube.release import IMAGE, NAME, NAMESPACE, ROLLED_OUT_TIMEOUT, Release
+from kube.release import IMAGE, NAME, NAMESPACE, ROLLED_OUT_TIMEOUT, STATE_DIR, Release
 from kubelab.cluster import holds_yet
 from lab.process import wait_until
 
 pytestmark = pytest.mark.matrix
 
-KEEPSAKE = Path("/var/lib/spegel-gossip/keepsake")
+OWN_FILE = "facts.json.0.tmp"
+"""What an interrupted write leaves behind. A mirror would write its other files again after a deletion."""
+
+FOREIGN_FILE = "notes.txt"
 WHERE = ("-n", NAMESPACE)
 
 
@@ -33,10 +34,12 @@ def test_the_cleanup_changes_nothing_until_the_daemonset_is_deleted(cluster, req
     cluster.kubectl("create", "namespace", NAMESPACE)
     request.addfinalizer(lambda: cluster.kubectl("delete", "namespace", NAMESPACE))
     cluster.shell(command("docs/install/helm.md", "create secret generic spegel-gossip-key"))
-    keepsakes = [node.machine.path(KEEPSAKE) for node in cluster.nodes]
-    for keepsake in keepsakes:
-        keepsake.parent.mkdir(exist_ok=True)
-        keepsake.touch()
+    state_dirs = [node.machine.path(STATE_DIR) for node in cluster.nodes]
+    for state_dir in state_dirs:
+        state_dir.mkdir(exist_ok=True)
+        (state_dir / OWN_FILE).touch()
+        (state_dir / FOREIGN_FILE).touch()
+        request.addfinalizer((state_dir / FOREIGN_FILE).unlink)
 
     # Render first, because --validate refuses objects that exist and do not belong to a Helm release.
     values = "--set=cleanup.removeState=true,updateStrategy.rollingUpdate.maxUnavailable=100%"
@@ -55,10 +58,11 @@ def test_the_cleanup_changes_nothing_until_the_daemonset_is_deleted(cluster, req
     apply(changed)
 
     assert release.changed_nodes() == names
-    assert all(keepsake.exists() for keepsake in keepsakes)
+    assert all((state_dir / OWN_FILE).exists() for state_dir in state_dirs)
 
     cluster.kubectl("delete", "daemonset", NAME, *WHERE)
     wait_logged(cluster, "cleanup is done")
 
     assert release.changed_nodes() == []
-    assert not any(keepsake.exists() for keepsake in keepsakes)
+    for state_dir in state_dirs:
+        assert [file.name for file in state_dir.iterdir()] == [FOREIGN_FILE]
