@@ -187,13 +187,12 @@ class ProbeRunner:
     def start(
         self, name: Reference, kind: ProbeKind, *, may_join: bool = True, repeats: ProbeResult | None = None
     ) -> ProbeRun:
-        """Start a probe, or join an equal probe that has just begun."""
+        """Start a probe, or join an equal probe that is current."""
         now = trio.current_time()
         if may_join:
             for run in self._running:
                 is_same = run.name.registry == name.registry if kind.is_check else run.name == name
-                is_recent = now - run.started_at < SHARE_WITHIN
-                if is_same and is_recent and (run.kind, run.repeats) == (kind, repeats):
+                if is_same and (run.kind, run.repeats) == (kind, repeats) and self._is_current(run, now):
                     return run
         run = ProbeRun(name, kind, now, now, repeats)
         if len(self._running) < MAX_PROBES:
@@ -206,6 +205,18 @@ class ProbeRunner:
             run.result = SKIPPED
             run.done.set()
         return run
+
+    def _is_current(self, run: ProbeRun, now: float) -> bool:
+        """Return whether a running probe has only just begun, and no later probe has failed.
+
+        A probe from before an outage may have passed the step that now fails. It would then fail at a later
+        step, such as the token, which looks like a failure that may spare pods.
+        """
+        known = self.registries.get(run.name.registry)
+        latest = known.latest if known else None
+        if latest and latest.started_at > run.started_at and latest.result.outcome.is_failure:
+            return False
+        return now - run.started_at < SHARE_WITHIN
 
     async def repeat(self, name: Reference, kind: ProbeKind, failure: ProbeResult) -> None:
         """Repeat a probe at the host that has failed. Waiting `TEST_TIMEOUT` at one step is a failure."""

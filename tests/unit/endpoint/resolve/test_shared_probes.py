@@ -19,12 +19,14 @@ from spegel_gossip.probes.results import (
     ResolveStep,
 )
 from unit.endpoint.resolve.scripted import (
+    A_MOMENT,
     APP,
     CACHE,
     DENIED,
     DROPPED,
     ERROR,
     FOUND,
+    MANIFEST_ERROR,
     NO_ROUTE,
     NOT_FOUND,
     REFUSED,
@@ -55,6 +57,29 @@ async def test_a_probe_is_shared_only_with_the_same_request_and_only_at_its_star
 
     started = [check, probe, *others, start(APP, ProbeKind.RESOLVE)]
     assert len(set(started)) == len(started)
+
+
+@pytest.mark.parametrize(("check", "is_shared"), [(DENIED, True), (REFUSED, False)])
+async def test_a_probe_is_no_longer_shared_once_a_later_probe_has_failed(node, check, is_shared):
+    node.by_repository["app"] = SILENT
+    older = node.probes.start(APP, ProbeKind.RESOLVE)
+    await trio.sleep(A_MOMENT)
+    await node.observe(check, kind=ProbeKind.PING)
+
+    first, second = (node.probes.start(APP, ProbeKind.RESOLVE) for _ in range(2))
+
+    assert (first is older, first is second) == (is_shared, True)
+
+
+async def test_an_outage_that_interrupts_a_survey_is_covered_at_the_first_attempt(node):
+    node.result = changed(MANIFEST_ERROR, status=0, step_seconds=SHARE_WITHIN / 2)
+    node.upstreams.pull_succeeded(APP, resolved_at_ms=node.probes.unix_ms(), could_connect=True)
+    await trio.sleep(A_MOMENT)
+    assert node.sent == [ProbeKind.RESOLVE]
+
+    node.result = REFUSED
+
+    assert await node.attempts(1) == [True]
 
 
 AFTER_ANY_TIMEOUT = 30
