@@ -2,7 +2,8 @@
 # Plain sh. Sets $root (the checkout) and $venv, and leaves the caller in $root.
 
 set -eu
-root=$(cd "$(dirname "$0")/.." && pwd)
+# Without symbolic links, because the programs in .venv name this path, and the lab's pods mount only the real one.
+root=$(cd "$(dirname "$0")/.." && pwd -P)
 venv="$root/.venv"
 cd "$root"
 invocation=$0
