@@ -65,6 +65,9 @@ NAMES = ["unit", "unit-k3s", *sorted(path.stem for path in DEPLOY.glob("platform
 @pytest.mark.parametrize("name", [name if name in {"unit", "gke"} else matrix(name) for name in NAMES])
 def test_a_cold_herd_costs_one_copy_and_an_outage_is_covered(lab, boot, name):
     nodes = boot(PLATFORMS[name])
+    for node in nodes:
+        # GKE's last host. The lab has no DNS server, and a lookup that hangs makes a check inconclusive.
+        node.write("/etc/hosts", f"{lab.registry.hosts_file.read_text()}\n127.0.0.1 docker.io\n")
     lab.start_nodes(nodes=nodes)
 
     assert herd_copies(lab, nodes) == 1
