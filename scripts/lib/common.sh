@@ -2,7 +2,7 @@
 # Plain sh. Sets $root (the checkout) and $venv, and leaves the caller in $root.
 
 set -eu
-# Without symbolic links, because the programs in .venv name this path, and the lab's pods mount only the real one.
+# Resolve symbolic links, because the programs in .venv name this path, and the lab's pods mount only the real path.
 root=$(cd "$(dirname "$0")/.." && pwd -P)
 venv="$root/.venv"
 cd "$root"

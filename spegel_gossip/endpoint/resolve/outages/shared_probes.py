@@ -207,10 +207,10 @@ class ProbeRunner:
         return run
 
     def _is_current(self, run: ProbeRun, now: float) -> bool:
-        """Return whether a running probe has only just begun, and no later probe has failed.
+        """Return whether a running probe has only just begun, and is not outdated by a newer failure.
 
-        A probe from before an outage may have passed the step that now fails. It would then fail at a later
-        step, such as the token, which looks like a failure that may spare pods.
+        A probe from before an outage may have passed the step that now fails. That probe would fail at a
+        later step, such as the token request, where a failure may spare pods with a secret.
         """
         known = self.registries.get(run.name.registry)
         latest = known.latest if known else None
