@@ -215,7 +215,7 @@ CAUSES: Final = (
     ),
     Cause(
         "web-page",
-        (r"media type \"?text/html|invalid character '<'",),
+        (r"media type \"?text/html|\(text/html\) from remote|invalid character '<'",),
         "{host} responds with a web page, and not as a registry",
         "check the registry's address, and whether a proxy, a login page or a maintenance page is in front "
         "of it",

@@ -80,8 +80,10 @@ _END: Final = re.compile(
 _MESSAGE: Final = re.compile(r" - Server message: |\n")
 """The message follows those words up to containerd 2.0, and a line break later. A `HEAD` has none."""
 
+_MEDIA_TYPE: Final = r"[\w.+-]+/[\w.+-]+"
 _NAMES: Final = re.compile(
-    rf"(?P<kept>media type \"?[\w.+-]+/[\w.+-]+\"?|(?<!\S)(?:i/o|input/output) )|{_QUOTED}"
+    rf"(?P<kept>media type \"?{_MEDIA_TYPE}\"?|\({_MEDIA_TYPE}\)(?= from remote)"
+    rf"|(?<!\S)(?:i/o|input/output) )|{_QUOTED}"
     r'|(?<!\S)[^\s"]*/[^\s"]*?(?=[:,]?(?:\s|$))'
 )
 _HOST: Final = re.compile(r"https?://(?:[^/]*@)?([^/?#]+)")

@@ -1,4 +1,4 @@
-"""Errors with the structure of those in public bug reports, from containerd 1.2 to 2.x.
+"""Errors with the structure of those in public bug reports and in the twin test, from containerd 1.2 to 2.x.
 
 The names, addresses and messages are invented, and the causes are model-labelled.
 """
@@ -119,6 +119,12 @@ REPORTS = {
     "cached web page": _of_pull(
         HUB,
         f"{_OVERLAY}: unexpected media type text/html for {DIGEST}: not found",
+        "web-page",
+        code="NotFound",
+    ),
+    "web page for a name only": _of_pull(
+        HUB,
+        f"{_OPEN}: could not fetch content descriptor {DIGEST} (text/html) from remote: not found",
         "web-page",
         code="NotFound",
     ),
