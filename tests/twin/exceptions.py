@@ -216,8 +216,12 @@ def _cost_of_proof(tally, difference):
         for one in attempts
     )
     hosts = 1 + len(story.caches) + (story.hosts_file in _WITH_SECOND_HOST)
-    # A failure that spares /v2/ and a token for no repository is proved for each repository.
-    is_confined = any(one.repository or one.step in {"name", "authorized"} for one in tally.phase.faults)
+    # A failure that spares /v2/ and a token for no repository is proved for each repository. So is a notice,
+    # because plain text is a valid response to /v2/.
+    is_confined = any(
+        one.repository or one.step in {"name", "authorized"} or one.response == "notice"
+        for one in tally.phase.faults
+    )
     proofs = len({one.pod.repository for one in attempts}) if is_confined else 1
     tests = is_in_doubt * hosts * (proofs * TESTS_IN_A_PROOF + int(mirrored.seconds / TEST_INTERVAL))
     test_pulls = tests + TESTS_OF_A_LOGIN * _retries_with_a_visible_login(tally)

@@ -69,6 +69,17 @@ notice_and_then_a_rate_limit = Scenario(
     )
 )
 
+notice_for_many_repositories = Scenario(
+    (
+        _queue(
+            Phase((Pod(), Pod(after=11.0), Pod(1, "node"), Pod(2), Pod(3)), (Fault("notice", delay=0.8),)),
+            hosts_file="k3s",
+            cache="slow to miss",
+            needs_header=True,
+        ),
+    )
+)
+
 _SICK = Pod().repository
 
 

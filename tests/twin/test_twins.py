@@ -38,6 +38,7 @@ SLOT_EXAMPLES = (
 )
 TIMED_EXAMPLES = (
     "lost_uplink",
+    "notice_for_many_repositories",
     "one_broken_repository",
     "recovery_from_errors",
     "recovery_from_errors_after_a_move",
