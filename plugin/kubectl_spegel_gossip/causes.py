@@ -243,7 +243,7 @@ CAUSES: Final = (
     ),
     Cause(
         "truncated",
-        (r"short read: expected",),
+        (r"short read: expected|failed to read expected number of bytes",),
         "a download was shorter than the image's manifest says",
         "check for a proxy or a firewall that cuts downloads or replaces them with a page, and the "
         "registry's storage",

@@ -128,6 +128,9 @@ REPORTS = {
         "web-page",
         code="NotFound",
     ),
+    "short response on containerd 1.6": _of_pull(
+        HUB, "failed to read expected number of bytes: unexpected EOF", "truncated", code=""
+    ),
     "layer of an unknown type": _of_pull(
         HUB,
         f"{_OVERLAY}: {_EXTRACT}: failed to get reader from content store: content digest {DIGEST}: "
