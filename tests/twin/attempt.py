@@ -45,6 +45,12 @@ class Result:
     """The images and unfinished downloads on the node afterwards."""
 
     @property
+    def contents_of_tests(self):
+        """Return the contents that belong to the mirror's test pulls."""
+        tested = {one.pulled_reference for one in self.requests if one.is_test and one.step != "token"}
+        return {name for name in self.contents if any(reference in name for reference in tested)}
+
+    @property
     def cause(self):
         """Return the cause that the error names, without the words that depend on the URL or the step."""
         error = without_server_text(self.error)

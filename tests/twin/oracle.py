@@ -210,8 +210,7 @@ def _downloads_at_once(attempt):
 def _leftovers(attempt):
     mirrored = attempt.mirrored
     # Failed pulls leave the downloads that they had begun, and those differ by chance.
-    tested = {one.pulled_reference for one in mirrored.requests if one.is_test and one.step != "token"}
-    stray = {name for name in mirrored.contents if any(reference in name for reference in tested)}
+    stray = mirrored.contents_of_tests
     if not mirrored.image and not attempt.plain.contents:
         stray |= {name for name in mirrored.contents if "/team/" in name}
     if stray:

@@ -10,8 +10,10 @@ from dataclasses import replace
 import grpc
 
 from lab.kubelet import back_off, outcome_of, pulling
+from lab.process import POLL_INTERVAL
 from twin.attempt import HANGS, PATIENCE, Attempt, Result
 from twin.changes import CHANGES, move_host
+from twin.exceptions import TEST_TIMEOUT
 from twin.internet import Internet
 from twin.nodes import Twins
 from twin.oracle import LAST_RETRY, cover_promised_by
@@ -92,18 +94,24 @@ def _attempt(stage, step, retry):
         for node in nodes * step.has_neighbour:
             pool.submit(_race, [node], f"{stage.name}/{REPOSITORY}:{TAG}", LOGINS["right"])
         ends = _race(nodes, f"{stage.name}/{REPOSITORY}{reference}", LOGINS[step.login])
-    results = [
-        replace(
-            result,
-            requests=tuple(replace(one) for one in requests[first:] if one.node == node.name),
-            contents=frozenset(node.contents()),
-        )
-        for node, result in ends.items()
-    ]
+    results = []
+    for node, result in ends.items():
+        own = tuple(replace(one) for one in requests[first:] if one.node == node.name)
+        results.append(_with_contents(replace(result, requests=own), node))
     stage.note_requests()
     return Attempt(
         stage.version, stage.setup, stage.story, step, stage.situation, *results, retry, _findings(stage)
     )
+
+
+def _with_contents(result, node):
+    """Add what stays on the node. A running test pull discards its download only when it ends."""
+    deadline = time.monotonic() + TEST_TIMEOUT
+    while True:
+        result = replace(result, contents=frozenset(node.contents()))
+        if not result.contents_of_tests or time.monotonic() > deadline:
+            return result
+        time.sleep(POLL_INTERVAL)
 
 
 def _findings(stage):
