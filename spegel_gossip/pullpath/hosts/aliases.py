@@ -14,6 +14,7 @@ import json
 import posixpath
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from spegel_gossip.net.proxies import is_loopback
@@ -36,7 +37,17 @@ _FILE_KEYS: Final = frozenset({"ca", "client"})
 _Settings = dict[str, Any]
 
 
-def alias_content(host: str, original: Folder, location: str, mirror: str) -> bytes | None:
+@dataclass(frozen=True, slots=True)
+class AliasFile:
+    """The hosts.toml of an alias."""
+
+    content: bytes = field(repr=False)
+
+    may_hold_secrets: bool
+    """Whether it has a header or a URL with a login."""
+
+
+def alias_file(host: str, original: Folder, location: str, mirror: str) -> AliasFile | None:
     """Return the hosts.toml of an alias, or None if the original has no settings apart from the mirror.
 
     `location` is the original's folder, as an absolute path or relative to the alias.
@@ -65,12 +76,10 @@ def alias_content(host: str, original: Folder, location: str, mirror: str) -> by
     lines += _lines(root, location)
     for url, settings in hosts.items():
         lines += [f"[host.{_toml(url)}]", *(f"  {line}" for line in _lines(settings, location))]
-    return as_created_folder("".join(f"{line}\n" for line in lines))
-
-
-def may_hold_secrets(content: bytes) -> bool:
-    """Return whether an alias has a header or a URL with a login."""
-    return b"\n  header = " in content or b"@" in content
+    return AliasFile(
+        as_created_folder("".join(f"{line}\n" for line in lines)),
+        may_hold_secrets=any("@" in url or "header" in settings for url, settings in hosts.items()),
+    )
 
 
 def _effective_settings(folder: Folder) -> tuple[str, _Settings, dict[str, _Settings]]:

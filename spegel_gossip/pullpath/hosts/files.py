@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 
 from spegel_gossip.errors import ConfigError, Explanation
 from spegel_gossip.net.proxies import is_loopback
-from spegel_gossip.pullpath.hosts.aliases import ALIAS_SUFFIX, may_hold_secrets
+from spegel_gossip.pullpath.hosts.aliases import ALIAS_SUFFIX, AliasFile
 from spegel_gossip.pullpath.hosts.disk import (
     FILE_MODE,
     HOSTS_FILE,
@@ -201,25 +201,25 @@ def _describe_folders(config: HostsConfig, directories: Sequence[Path]) -> list[
     others = {path: folder for path, folder in seen.items() if path not in aliases}
     wanted = {path: mirror for path, mirror in wanted.items() if path not in aliases}
     entries += describe(config.mirror_url, wanted, directories, others)
-    return entries + [_describe_alias(path, content, seen) for path, content in aliases.items()]
+    return entries + [_describe_alias(path, file.content, seen) for path, file in aliases.items()]
 
 
 def _aliases(
     config: HostsConfig, directories: Sequence[Path], seen: Mapping[Path, Folder]
-) -> dict[Path, bytes]:
+) -> dict[Path, AliasFile]:
     """Return the aliases that nerdctl needs beside the folders in `seen`, each with its hosts.toml."""
     return {
-        hidden.alias: hidden.content
+        hidden.alias.folder: hidden.alias.file
         for hidden in find_hidden(config.mirror_url, directories, seen)
-        if hidden.alias is not None and hidden.alias.parent in directories
+        if hidden.alias is not None and hidden.alias.folder.parent in directories
     }
 
 
-def _alias_steps(aliases: Mapping[Path, bytes], seen: Mapping[Path, Folder]) -> Iterator[WriteFile]:
-    for path, content in aliases.items():
-        if content != (previous := seen.get(path, Folder()).content):
-            mode = PRIVATE_FILE_MODE if may_hold_secrets(content) else FILE_MODE
-            yield WriteFile(path, content, previous, mode)
+def _alias_steps(aliases: Mapping[Path, AliasFile], seen: Mapping[Path, Folder]) -> Iterator[WriteFile]:
+    for path, file in aliases.items():
+        if file.content != (previous := seen.get(path, Folder()).content):
+            mode = PRIVATE_FILE_MODE if file.may_hold_secrets else FILE_MODE
+            yield WriteFile(path, file.content, previous, mode)
 
 
 def _aliases_last(steps: Sequence[FileStep]) -> list[FileStep]:

@@ -12,13 +12,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.oci.reference import DOCKER_HUB
-from spegel_gossip.pullpath.hosts.aliases import ALIAS_SUFFIX, alias_content
+from spegel_gossip.pullpath.hosts.aliases import ALIAS_SUFFIX, AliasFile, alias_file
 from spegel_gossip.pullpath.hosts.disk import read_folders, read_through_links
 from spegel_gossip.pullpath.hosts.document import is_created_by_mirror
 from spegel_gossip.pullpath.hosts.plan import (
@@ -38,16 +38,22 @@ DIRECTORIES: Final = (Path("/etc/containerd/certs.d"), Path("/etc/docker/certs.d
 
 
 @dataclass(frozen=True, slots=True)
+class Alias:
+    """An alias's folder, as this process sees it, and the file that belongs there."""
+
+    folder: Path
+    file: AliasFile
+
+
+@dataclass(frozen=True, slots=True)
 class Hidden:
     """A folder that nerdctl would read if the mirror had not created another. The paths are the node's."""
 
     original: Path
     hiding: Path
 
-    alias: Path | None = None
-    """Where this process sees the alias that repairs this, or None if there can be none."""
-
-    content: bytes = field(default=b"", repr=False)
+    alias: Alias | None = None
+    """The alias that repairs this, or None if there can be none."""
 
 
 def visible_directories(own: Sequence[Path] = ()) -> dict[Path, Path]:
@@ -74,14 +80,14 @@ def find_hidden(mirror: str, own: Sequence[Path], seen: Mapping[Path, Folder]) -
     for registry, original, hiding in _changed_lookups(folders):
         location = f"../{original.name}" if original.parent == hiding.parent else str(original)
         try:
-            content = alias_content(registry, _readable(folders[original]), location, mirror)
+            file = alias_file(registry, _readable(folders[original]), location, mirror)
         except ValueError:
             hidden.append(Hidden(original, hiding))
             continue
-        if content is not None and _is_looked_up_with_port(registry):
-            alias = directories[hiding.parent] / f"{registry}{ALIAS_SUFFIX}"
-            hidden.append(Hidden(original, hiding, alias, content))
-        elif content is not None:
+        if file is not None and _is_looked_up_with_port(registry):
+            alias = Alias(directories[hiding.parent] / f"{registry}{ALIAS_SUFFIX}", file)
+            hidden.append(Hidden(original, hiding, alias))
+        elif file is not None:
             hidden.append(Hidden(original, hiding))
     return hidden
 
@@ -141,8 +147,7 @@ def check_hidden(mirror: str) -> Iterator[Finding]:
 def _has_current_alias(hidden: Hidden) -> bool:
     if hidden.alias is None:
         return False
-    folder = read_through_links(hidden.alias)
-    return folder.content == hidden.content
+    return read_through_links(hidden.alias.folder).content == hidden.alias.file.content
 
 
 def _search_order(registry: str) -> list[str]:

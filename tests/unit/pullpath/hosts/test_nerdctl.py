@@ -209,7 +209,12 @@ def test_the_operators_empty_folder_for_port_443_is_respected(config, own):
 
 
 @pytest.mark.parametrize(
-    "text", ['[header]\nauthorization = "secret"', 'server = "x"\n[host."me:secret@a.test"]']
+    "text",
+    [
+        '[header]\nauthorization = "secret"',
+        '[host."a.test".Header]\nauthorization = "secret"',
+        'server = "x"\n[host."me:secret@a.test"]',
+    ],
 )
 def test_only_the_owner_can_read_an_alias_with_a_secret(config, own, text):
     modes = []
