@@ -5,12 +5,13 @@ import os
 import re
 import signal
 import sys
+from pathlib import Path
 
 import trio
 
 from spegel_gossip.config.values import LogFormat
 from spegel_gossip.net.http.server import HttpServer
-from spegel_gossip.node import watchdog
+from spegel_gossip.node import watchdog, watchdog_process
 from spegel_gossip.node.listeners import reserve
 from spegel_gossip.swim.address import Address
 
@@ -20,11 +21,14 @@ BLOCKERS = {
     "/compute-with-gil": lambda: re.match(r"(a+)+b", "a" * 36),
     "/stop": lambda: os.kill(os.getpid(), signal.SIGSTOP),
 }
+PROCESS_NAME = Path("/proc/self/comm")
 
 
 async def get_stuck(exchange):
     await exchange.start(200, {}, content_length=8, first=b"half")
+    PROCESS_NAME.write_text("stuck")
     BLOCKERS[exchange.request.path]()
+    PROCESS_NAME.write_text("healthy")
 
 
 class WatchedServer(HttpServer):
@@ -41,6 +45,7 @@ async def main(port, exit_timeout):
         0.5,
         float(exit_timeout),
     )
+    watchdog_process.__file__ = str(Path(__file__).with_name("gated_watchdog.py"))
     server = WatchedServer(reserve("", Address("127.0.0.1", int(port))), get_stuck)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(watchdog.run_watchdog, server, LogFormat.JSON)
