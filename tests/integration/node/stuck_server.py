@@ -21,14 +21,18 @@ BLOCKERS = {
     "/compute-with-gil": lambda: re.match(r"(a+)+b", "a" * 36),
     "/stop": lambda: os.kill(os.getpid(), signal.SIGSTOP),
 }
-PROCESS_NAME = Path("/proc/self/comm")
+
+
+def rename_process(name):
+    """Tells `gated_watchdog.py` whether the silence that follows is intended."""
+    Path("/proc/self/comm").write_text(name)
 
 
 async def get_stuck(exchange):
     await exchange.start(200, {}, content_length=8, first=b"half")
-    PROCESS_NAME.write_text("stuck")
+    rename_process("stuck")
     BLOCKERS[exchange.request.path]()
-    PROCESS_NAME.write_text("healthy")
+    rename_process("healthy")
 
 
 class WatchedServer(HttpServer):
