@@ -1,7 +1,5 @@
 """Pulls private images, and reads what the nodes and the registry have recorded about them."""
 
-import json
-
 from lab import images
 from lab.kubelet import pull
 from lab.process import wait_until
@@ -26,9 +24,7 @@ def hold(lab, node, seed, repository="team/app", tag="v1", login=LOGIN, make=ima
 
 
 def saved_grants(node):
-    path = node.directory / "state" / "facts.json"
-    saved = json.loads(path.read_text()) if path.exists() else {}
-    return [row for rows in saved.values() for row in rows if row[0] == "granted" and " at " in row[1]]
+    return [subject for subject in node.saved_facts("granted") if " at " in subject]
 
 
 def wait_grants(node, count):

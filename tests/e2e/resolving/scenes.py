@@ -143,11 +143,13 @@ class Bench(Scene):
         self._stack.callback(enable_cri, self.lab.nodes)
 
     def wait_surveyed(self):
-        """Wait for the probe that follows the first pull from a repository, and its check."""
-        metric = "spegel_gossip_registry_probes_total"
-        wait_until(
-            lambda: self.holder.metrics().get(metric, 0) >= 2, what="the probe", logs=[self.holder.log]
-        )
+        """Wait for the survey of this repository. Images of earlier tests cause other surveys before it."""
+
+        def is_surveyed():
+            subjects = self.holder.saved_facts("public", "private")
+            return f"{HOST}/{self.repository}" in {subject.split()[0] for subject in subjects}
+
+        wait_until(is_surveyed, what="the repository's survey", logs=[self.holder.log])
 
     def hold_then_move(self):
         self.hold("v1")

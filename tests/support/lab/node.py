@@ -282,6 +282,12 @@ class Node:
     def metrics(self) -> dict[str, float]:
         return metrics_in(self.namespace)
 
+    def saved_facts(self, *kinds: str) -> list[str]:
+        """Return the subjects of the facts of these kinds in the mirror's `facts.json`."""
+        path = self.directory / "state" / "facts.json"
+        saved = json.loads(path.read_text()) if path.exists() else {}
+        return [subject for rows in saved.values() for kind, subject, *_ in rows if kind in kinds]
+
     def cpu_seconds(self) -> float:
         """Return the CPU time that the mirror has used since it started."""
         return 0.0 if self._process is None else self._process.cpu_seconds()
