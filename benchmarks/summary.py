@@ -70,7 +70,13 @@ def _rolling_update(saved: Results) -> list[str]:
     return [title, *_cells(saved, "updates", "one_by_one", "wait, seconds", "copies")]
 
 
-ROWS = (_slow_registry, _far_registry, _fast_registry, _slow_node, _rolling_update)
+ROWS = {
+    "the slow registry": _slow_registry,
+    "the far registry": _far_registry,
+    "the fast registry": _fast_registry,
+    "the slow node": _slow_node,
+    "the rolling update": _rolling_update,
+}
 
 
 def _holder_sentence(saved: Results) -> str:
@@ -83,15 +89,11 @@ def _holder_sentence(saved: Results) -> str:
 
 def one_holder(saved: Results) -> str:
     """Also names the releases that the rows above have measured."""
-    releases = [_releases_in(figures) for figures in (*ROWS, _holder_sentence)]
-    if all(one == releases[0] for one in releases):
-        origin = f"These times were measured with {_named(releases[0])}."
-    else:
-        origin = (
-            f"That was measured with {_named(releases[-1])}, and the table's rows, from top to bottom, with "
-            f"{listed('/'.join(one) for one in releases[:-1])}."
-        )
-    return f"{_holder_sentence(saved)} {origin}"
+    own = _releases_in(_holder_sentence)
+    rows = {name: _releases_in(row) for name, row in ROWS.items()}
+    others = [f"{name} ({listed(releases)})" for name, releases in rows.items() if releases != own]
+    exceptions = f", except for {listed(others)}" if others else ""
+    return f"{_holder_sentence(saved)} These times were measured with {_named(own)}{exceptions}."
 
 
 def _releases_in(figures: Callable[[Results], object]) -> list[str]:

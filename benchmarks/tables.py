@@ -62,7 +62,7 @@ def comparison(saved: Results, benchmark: str, prefix: str, name: str, digits: i
 @table
 def headline(saved: Results) -> Rows:
     yield "case", *COLUMNS
-    for row in summary.ROWS:
+    for row in summary.ROWS.values():
         yield row(saved)
 
 
