@@ -11,20 +11,20 @@ from kubectl_spegel_gossip.pod_login import login_for
 from twin.attempt import HANGS
 from twin.oracle import Difference
 from twin.scenario import NETWORK_FAULTS, SERVER_ERRORS, Move
+from twin.wording import POLICY_MESSAGE
 
 DOES_NOT_KNOW = {"unknown", "hidden", "hidden-download"}
 
 _IMAGE = "registry.lab/team/app:v1"
-_REFUSED = {"forbidden", "download-refused", "policy"}
 _NOT_FOUND = {"not-found", "blob-missing", "token-service"}
 _WRONG_BYTES = {"corrupt", "truncated"}
 _DENIED = {"denied", "login-rejected"}
 
 _CAUSES = {
     401: _DENIED,
-    403: _REFUSED,
+    403: {"forbidden", "download-refused"},
     404: _NOT_FOUND,
-    412: {"policy", "rejected", "download-refused"},
+    412: {"rejected", "download-refused"},
     429: {"rate-limit"},
     **{status: {"server-error", "token-service"} for status in SERVER_ERRORS},
     "no route": _NOT_FOUND,
@@ -47,7 +47,9 @@ def wrong_diagnoses(attempt):
     for result in (attempt.plain, attempt.mirrored):
         if result.error not in {"", HANGS}:
             cause = _cause_of(result.error)
-            if cause not in DOES_NOT_KNOW | _true_causes(attempt):
+            # Only the registry's message shows a policy, and a status line's phrase does not.
+            true_causes = {"policy"} if POLICY_MESSAGE in result.error else _true_causes(attempt)
+            if cause not in DOES_NOT_KNOW | true_causes:
                 yield Difference("wrong diagnosis", f"`why` says {cause} for: {result.error}")
 
 

@@ -38,7 +38,7 @@ blocked_images = Scenario(
     tuple(
         Story(_failing(Fault(status, "platform"), is_retried=True), has_index=True, **more)
         for status, more in [
-            (412, {"access": "public"}),
+            (412, {"access": "public", "error_body": "JSON"}),
             (403, {"access": "private"}),
             (412, {"access": "public", "trust": "ca", "hosts_file": "server"}),
         ]

@@ -17,6 +17,9 @@ _OWN_PHRASES = {
 }
 """In the style of Fastly, Apache, S3, a load balancer, Cloudflare and Flask."""
 
+POLICY_MESSAGE = "the image is not signed"
+"""What a 412 says in the style `JSON`. No other response names a policy in its body."""
+
 _LIKE_A_REFUSAL = "upstream: 404 Not Found, 401 Unauthorized, pull access denied, x509: manifest not found"
 _LIKE_AN_OUTAGE = 'upstream: 503 Service Unavailable, failed to do request: "x": dial tcp: connection refused'
 _PLAIN_MESSAGE = "this did not work"
@@ -33,7 +36,7 @@ def _errors(message):
 
 
 _BODIES = {
-    "JSON": ("application/json", lambda _status: _errors(_PLAIN_MESSAGE)),
+    "JSON": ("application/json", lambda status: _errors(POLICY_MESSAGE if status == 412 else _PLAIN_MESSAGE)),
     "text": ("text/plain; charset=utf-8", lambda _status: _PLAIN_MESSAGE),
     "HTML": ("text/html", lambda _status: f"<html><body>{_PLAIN_MESSAGE}</body></html>"),
     "misleading JSON": ("application/json", lambda status: _errors(_decoy(status))),
