@@ -81,9 +81,11 @@ class AptArchive:
             f'Dir::State "{state}" {{ lists "lists"; status "{os.devnull}"; }};\n'
             f'Dir::Cache "{state}" {{ archives "archives"; pkgcache "cache.bin"; srcpkgcache ""; }};\n'
             f'Dir::Etc {{ sourcelist "{state}/sources.list"; sourceparts "{state}/empty"; }};\n'
+            # A failed index is only a warning by default, and `#clear` would undo the flag --error-on.
+            'APT::Update::Error-Mode "any";\n'
             'Acquire { Retries "3"; GzipIndexes "false"; };\n'
         )
-        self._apt("apt-get", "update", "--error-on=any")
+        self._apt("apt-get", "update")
 
     def versions(self, names: Collection[str]) -> list[Package]:
         return _parse(self._apt("apt-cache", "show", *names).split("\n\n"), names, self.architecture)

@@ -1,7 +1,8 @@
-"""The build's downloads on a host without apt, from a Debian mirror on loopback."""
+"""The build's downloads from a Debian mirror on loopback, mostly on a host without apt."""
 
 import hashlib
 import lzma
+import ssl
 import threading
 from functools import partial
 from http.server import HTTPServer, SimpleHTTPRequestHandler
@@ -9,6 +10,8 @@ from http.server import HTTPServer, SimpleHTTPRequestHandler
 import pytest
 
 from imagebuild import MACHINES, BuildError, archives, lock, system
+from integration.net.wire.certificates import Authority
+from lab.ports import free_port
 
 
 def publish(root, suite, version):
@@ -76,6 +79,25 @@ def test_a_mirror_that_lacks_the_architecture_is_explained(archive):
 
     with pytest.raises(BuildError, match=r"no package index.*DEBIAN_MIRROR"):
         lock.newest(archive, ["libssl3"])
+
+
+def test_a_refused_connection_is_reported_in_the_words_of_apt(tmp_path):
+    with pytest.raises(BuildError, match=r"(?s)apt-get update.*Connection refused.*DEBIAN_MIRROR"):
+        archives.AptArchive(f"http://127.0.0.1:{free_port()}/debian", "arm64", tmp_path)
+
+
+def test_an_untrusted_certificate_is_reported_in_the_words_of_apt(tmp_path):
+    files = Authority(tmp_path).issue("mirror", "127.0.0.1")
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(files.certificate, files.key)
+    with HTTPServer(("127.0.0.1", 0), SimpleHTTPRequestHandler) as server:
+        server.socket = tls.wrap_socket(server.socket, server_side=True)
+        threading.Thread(target=server.serve_forever, args=[0.01]).start()
+        try:
+            with pytest.raises(BuildError, match=r"(?si)apt-get update.*certificate.*DEBIAN_MIRROR"):
+                archives.AptArchive(f"https://127.0.0.1:{server.server_port}/debian", "arm64", tmp_path)
+        finally:
+            server.shutdown()
 
 
 @pytest.mark.parametrize("architecture", MACHINES)
