@@ -42,10 +42,6 @@ class Results:
     def median(self, benchmark: str, part: str, name: str) -> float:
         return median(self.values(benchmark, part, name))
 
-    def releases(self) -> list[str]:
-        """Return the releases on which the values read so far were measured, oldest first."""
-        return sorted({run.release for parts in self._runs.values() for run in parts.values()}, key=_age)
-
     def origin(self) -> str:
         """Say on which release, machine and interpreter the values read so far were measured."""
         names: dict[_Run, list[str]] = defaultdict(list)

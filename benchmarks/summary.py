@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable
 
 from benchmarks import shapes
 from benchmarks.cells import timed
 from benchmarks.chart import CONTESTANTS
 from benchmarks.rollouts import NODES
-from benchmarks.saved import Results, listed
+from benchmarks.saved import Results
 
 COPIES = "registry copies"
 HERDS = ("two", "three", "four")
@@ -70,39 +70,17 @@ def _rolling_update(saved: Results) -> list[str]:
     return [title, *_cells(saved, "updates", "one_by_one", "wait, seconds", "copies")]
 
 
-ROWS = {
-    "the slow registry": _slow_registry,
-    "the far registry": _far_registry,
-    "the fast registry": _fast_registry,
-    "the slow node": _slow_node,
-    "the rolling update": _rolling_update,
-}
+ROWS = (_slow_registry, _far_registry, _fast_registry, _slow_node, _rolling_update)
 
 
-def _holder_sentence(saved: Results) -> str:
+def trade_off(saved: Results) -> str:
     none, spegel, ours = (saved.median("herds", f"one_holder-{one}", "seconds") for one in CONTESTANTS)
     return (
-        f"If one node has the image and three pull it over 200 Mbit/s links, they take {ours:.1f} s, or "
-        f"{ours / spegel:.0%} of Spegel's {spegel:.1f} s. From a fast registry, they take {none:.1f} s."
+        f"If one node has the image, three others pull it in {ours:.1f} s, against {spegel:.1f} s with "
+        f"Spegel and {none:.1f} s from a fast registry. To copy an image from a peer, the mirror uses "
+        f"{_cpu_ratios(saved)} times as much CPU time as Spegel, and its memory peaks at "
+        f"{_peak_mib(saved, 'ours'):.0f} MiB, against {_peak_mib(saved, 'spegel'):.0f} MiB."
     )
-
-
-def one_holder(saved: Results) -> str:
-    """Also names the releases that the rows above have measured."""
-    own = _releases_in(_holder_sentence)
-    rows = {name: _releases_in(row) for name, row in ROWS.items()}
-    others = [f"{name} ({listed(releases)})" for name, releases in rows.items() if releases != own]
-    exceptions = f", except for {listed(others)}" if others else ""
-    return f"{_holder_sentence(saved)} These times were measured with {_named(own)}{exceptions}."
-
-
-def _releases_in(figures: Callable[[Results], object]) -> list[str]:
-    figures(saved := Results())
-    return saved.releases()
-
-
-def _named(releases: Sequence[str]) -> str:
-    return f"{'release' if len(releases) == 1 else 'releases'} {listed(releases)}"
 
 
 def gain(saved: Results) -> str:
@@ -113,8 +91,7 @@ def gain(saved: Results) -> str:
     )
 
 
-def overhead(_page: Results) -> str:
-    saved = Results()
+def _cpu_ratios(saved: Results) -> str:
     reader = "CPU seconds per GB of the median reader"
     ratios = [
         saved.median(benchmark, f"{case}ours", name) / saved.median(benchmark, f"{case}spegel", name)
@@ -126,24 +103,27 @@ def overhead(_page: Results) -> str:
             ("cost", "packets-", reader),
         )
     ]
+    return f"{min(ratios):.1f} to {max(ratios):.1f}"
 
+
+def _peak_mib(saved: Results, contestant: str) -> float:
+    roll_outs = ("gigabit", ""), ("rollouts", "slow-"), ("rollouts", "fast-")
+    return max(max(saved.values(benchmark, case + contestant, "peak MiB")) for benchmark, case in roll_outs)
+
+
+def overhead(saved: Results) -> str:
     def new_image(name: str) -> str:
         gigabytes = NODES * sum(shapes.LAYERS) / 1e9
         fast = saved.median("gigabit", name, "cold, CPU seconds per GB")
         slow = saved.median("rollouts", f"slow-{name}", "cold, CPU seconds of all mirrors") / gigabytes
         return f"{fast:.1f} to {slow:.1f}"
 
-    roll_outs = ("gigabit", ""), ("rollouts", "slow-"), ("rollouts", "fast-")
-    ours, spegel = (
-        max(max(saved.values(benchmark, case + one, "peak MiB")) for benchmark, case in roll_outs)
-        for one in ("ours", "spegel")
-    )
     return (
-        f"To copy an image from a peer, the mirror uses {min(ratios):.1f} to {max(ratios):.1f} times as much "
+        f"To copy an image from a peer, the mirror uses {_cpu_ratios(saved)} times as much "
         "CPU time as Spegel. The ratio depends on the network, and on how many nodes pull at once. "
-        f"For a new image, a mirror uses {new_image('ours')} CPU seconds per GB: least with the fast "
+        f"For a new image, a mirror uses {new_image('ours')} CPU seconds per GB: least with a fast "
         f"registry, and most with the slow registry. Spegel uses only {new_image('spegel')} seconds per GB, "
-        "because a new image goes straight from the registry to containerd. In a roll-out, a mirror's "
-        f"resident memory peaks at {ours:.0f} MiB, and Spegel's at {spegel:.0f} MiB. "
-        f"These costs were measured with {_named(saved.releases())}."
+        "because a new image goes straight from the registry to containerd. Across all roll-outs, a mirror's "
+        f"resident memory peaks at {_peak_mib(saved, 'ours'):.0f} MiB, and Spegel's at "
+        f"{_peak_mib(saved, 'spegel'):.0f} MiB."
     )

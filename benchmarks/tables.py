@@ -62,7 +62,7 @@ def comparison(saved: Results, benchmark: str, prefix: str, name: str, digits: i
 @table
 def headline(saved: Results) -> Rows:
     yield "case", *COLUMNS
-    for row in summary.ROWS.values():
+    for row in summary.ROWS:
         yield row(saved)
 
 
@@ -429,7 +429,7 @@ def first_herds(saved: Results) -> str:
 
 PARAGRAPHS: dict[str, Callable[[Results], str]] = {
     "gain": summary.gain,
-    "one_holder": summary.one_holder,
+    "trade_off": summary.trade_off,
     "overhead": summary.overhead,
     "first_herds": first_herds,
     "origin": Results.origin,

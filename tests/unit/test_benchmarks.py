@@ -99,7 +99,6 @@ def test_a_benchmark_that_was_partly_run_again_names_the_parts_of_each_release(t
     for part in parts:
         results.median("a", part, "s")
 
-    assert results.releases() == ["0.9.0", "0.10.0"]
     assert results.origin() == (
         "`a` (`held-spegel`) measured spegel-gossip 0.9.0 with Python (CPUs: CPU). "
         "`a` (`cold`, `held-ours`) measured spegel-gossip 0.10.0 with Python (CPUs: CPU)."
