@@ -46,9 +46,10 @@ _SUBJECTS: Final = {
     EVICTION_CHECK: "minFreeSpace",
     COLLECTION_CHECK: "the kubelet's image collection",
 }
-LINK: Final = (
-    "https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/reference/kubectl-plugin.md#doctor"
-)
+# scripts/make release rewrites this address, so the line's format must not depend on its length.
+# fmt: off
+LINK: Final = "https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/reference/kubectl-plugin.md#doctor"
+# fmt: on
 
 MAX_LISTED: Final = 10
 """Maximum number of pod problems that are printed, so that the output fits on a screen."""

@@ -144,8 +144,8 @@ def find_releases(kubectl: Kubectl, namespace: str | None) -> list[Release]:
         )
     where = "" if namespace is None else f"namespace {namespace} of "
     raise NotInstalledError(
-        f"spegel-gossip is not installed in {where}context {kubectl.context}: install it with "
-        "scripts/install, or choose another --context"
+        f"spegel-gossip is not installed in {where}context {kubectl.context}: install it "
+        "(docs/installation.md), or choose another --context"
     )
 
 

@@ -16,7 +16,10 @@ from typing import Self
 MAX_ABOUT = 32
 """Maximum number of nodes in `Finding.about`."""
 
+# scripts/make release rewrites this address, so the line's format must not depend on its length.
+# fmt: off
 DOCS = "https://github.com/spegel-gossip/spegel-gossip/blob/main/docs"
+# fmt: on
 
 RECHECK_INTERVAL = 5.0
 """Age in seconds from which `doctor` tests a finding about a registry again."""
