@@ -20,7 +20,7 @@ from typing import Any
 import trio
 
 from spegel_gossip.cli.main import main
-from spegel_gossip.endpoint import decline, docker_hub, manifest_downloads, pause
+from spegel_gossip.endpoint import decline, manifest_downloads, pause
 from spegel_gossip.endpoint.resolve import grants
 from spegel_gossip.interfaces.content import BlobAdded, BlobRemoved, ImageRemoved
 from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
@@ -144,7 +144,6 @@ class Ageing:
         self._fill(
             "ManifestDownloads._attempts", new_pinned, lambda: manifest_downloads._DownloadAttempt(new_time())
         )
-        self._fill("DockerHub._verdicts", new_pinned, lambda: docker_hub._Verdict(new_digest()))
         self._fill("DiskKeeper._pulls", new_digest, lambda: (0.0, [new_digest() for _ in range(LAYERS)]))
         tables = "DiskKeeper.losses Slots._ended Region._lookups CopyChecker._verdicts"
         self._fill(tables, new_digest, lambda: (new_time(), None))

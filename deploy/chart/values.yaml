@@ -127,7 +127,8 @@ spegelGossip:
   # the digest of a `nightly` tag for ten minutes without asking the registry (docs/tasks/policies.md#tag-policies).
   tagPolicies: []
   # -- Have containerd download a pull's manifests from the registry whenever the registry has resolved the image's name
-  # for that pull. The registry can then block the pull, and count it. This value does not apply to Docker Hub.
+  # for that pull. The registry can then block the pull, and count it. This value does not apply to Docker Hub,
+  # unless hosts.toml lists your own cache too.
   renewManifests: null
   # -- The registry to assume if a request names no registry. containerd always names the registry, so this
   # value affects only other clients.

@@ -77,7 +77,7 @@ class PullSettings:
         "If the registry has resolved a pull, containerd downloads that pull's manifests from the registry "
         "instead of a peer. The registry can then block a vulnerable image, and does not delete an image as "
         "unused. This setting does not apply to Docker Hub, which counts such downloads against its rate "
-        "limit.",
+        "limit, unless hosts.toml lists your own cache too.",
         default=True,
         has_negative=True,
     )

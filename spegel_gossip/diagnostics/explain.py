@@ -142,7 +142,7 @@ class Explainer:
         resolution = resolution_of(shape)
         if not (name and resolution and resolution["source"] == "upstream" and self._has_resolver):
             return
-        is_counted = await self._parts.manifest_downloads.docker_hub.preview(name)
+        is_counted = await self._parts.manifest_downloads.is_from_docker_hub(name, name.registry)
         if is_counted or not self._parts.config.renew_manifests:
             return
         for part in shape["parts"]:

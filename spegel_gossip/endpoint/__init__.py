@@ -18,7 +18,7 @@ sticky              resolves them for podman, CRI-O and skopeo
 tags                resolves tags for other programs
 manifests           loads manifests
 manifest_downloads  decides whether the registry or a peer sends a manifest
-docker_hub          finds out whether Docker Hub would send that manifest
+docker_hub          decides whether Docker Hub would send that manifest
 blobs               serves blobs
 reasons             lists every reason for declining a request
 decline             declines a request so that a failed pull reports the registry's error

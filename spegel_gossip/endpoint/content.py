@@ -11,8 +11,7 @@ from functools import partial
 
 from spegel_gossip.endpoint.blobs import Blobs
 from spegel_gossip.endpoint.clients import Client
-from spegel_gossip.endpoint.docker_hub import PullRoute
-from spegel_gossip.endpoint.manifest_downloads import ManifestDownloads
+from spegel_gossip.endpoint.manifest_downloads import ManifestDownloads, PullRoute
 from spegel_gossip.endpoint.manifests import Manifests, VerifiedManifest
 from spegel_gossip.endpoint.reasons import DeclineReason
 from spegel_gossip.endpoint.resolve.resolver import Resolver
@@ -129,7 +128,7 @@ class ContentFinder:
             manifest = await resolver.fetch_manifest(request.name, reference, self._manifests)
             why = _BY_DIGEST[manifest.outcome]
         else:
-            manifest, why = await self._resolve(request, resolver, route, may_hang=may_hang, login=login)
+            manifest, why = await self._resolve(request, resolver, may_hang=may_hang, login=login)
         self._record_references(request, (manifest.digest, *manifest.children))
         return _manifest_response(manifest).with_decision(why)
 
@@ -160,7 +159,6 @@ class ContentFinder:
         self,
         request: ManifestRequest,
         resolver: Resolver,
-        route: PullRoute | None,
         *,
         may_hang: bool,
         login: LoginIdentity | None,
@@ -170,18 +168,14 @@ class ContentFinder:
         `resolver` may decline the request, which makes the runtime ask the upstream registry instead.
         """
         name = request.name
-        downloads = self._manifest_downloads
-        if downloads and route:
-            downloads.name_requested(name, route)
+        if self._manifest_downloads is not None:
+            self._manifest_downloads.name_requested(name)
         try:
             return await resolver.resolve(name, self._manifests, may_hang=may_hang, login=login)
         except DeferredToRegistryError as deferred:
             # With --repository-scope, the tag still brings its image into scope for the fetch that follows.
             if deferred.known is not None:
                 self._record_references(request, (deferred.known,))
-            is_on_node = deferred.known is not None and self._manifests.is_local(deferred.known)
-            if downloads and route and not is_on_node:
-                await downloads.docker_hub.expect_download(name, route)
             raise
 
     async def _blob(

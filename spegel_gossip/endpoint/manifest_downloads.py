@@ -29,7 +29,7 @@ In every case, some node must hold the manifest for the same repository (`resolv
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
@@ -38,7 +38,7 @@ import structlog
 import trio
 
 from spegel_gossip.endpoint import metrics
-from spegel_gossip.endpoint.docker_hub import DockerHub, PullRoute
+from spegel_gossip.endpoint.docker_hub import would_docker_hub_send
 from spegel_gossip.endpoint.manifests import Manifests, VerifiedManifest
 from spegel_gossip.endpoint.resolve.outages.downloads import DownloadTest
 from spegel_gossip.endpoint.resolve.resolver import Resolver
@@ -49,6 +49,7 @@ from spegel_gossip.interfaces.routing import RoutingError
 from spegel_gossip.ledger.attempts import RETRY_AFTER
 from spegel_gossip.net.http.connection import Connection
 from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference, pinned, repository_of
 from spegel_gossip.probes.login import NO_LOGIN, LoginIdentity
 from spegel_gossip.probes.results import PULL_WAIT
@@ -75,6 +76,17 @@ MAX_DOWNLOAD_ATTEMPTS: Final = 1_024
 """Attempts without a stored manifest. At the limit, the oldest needs one more retry to be covered."""
 
 
+@dataclass(frozen=True, slots=True)
+class PullRoute:
+    """What a request shows about the way in which containerd asks its other hosts."""
+
+    ns: str
+    """The pod's spelling of the registry, by which containerd chooses its hosts."""
+
+    connection: Connection
+    """Identifies the attempt, because each pull has an HTTP client of its own."""
+
+
 @dataclass(slots=True)
 class _DownloadAttempt:
     """The latest attempt to download a manifest. `began_at` is the time of the first attempt."""
@@ -82,8 +94,6 @@ class _DownloadAttempt:
     began_at: float
 
     connection: weakref.ref[Connection] | None = None
-    """Identifies the attempt, because each pull has an HTTP client of its own."""
-
     redirects: int = 0
     is_covered: bool = False
 
@@ -97,10 +107,14 @@ class _DownloadAttempt:
 
 class ManifestDownloads:
     def __init__(
-        self, resolver: Resolver, docker_hub: DockerHub, on_decline: Callable[[Digest], None]
+        self,
+        resolver: Resolver,
+        endpoints_of: Callable[[str], Awaitable[Sequence[RegistryEndpoint] | None]],
+        on_decline: Callable[[Digest], None],
     ) -> None:
+        """`endpoints_of` returns a registry's hosts after this mirror, or None if they are unknown."""
         self._resolver = resolver
-        self.docker_hub = docker_hub
+        self._endpoints_of = endpoints_of
         self._on_decline = on_decline
         self._attempts: BoundedTable[Reference, _DownloadAttempt] = BoundedTable(MAX_DOWNLOAD_ATTEMPTS)
         """By repository and digest, because one repository may fail while another blocks the same image."""
@@ -121,7 +135,7 @@ class ManifestDownloads:
         if (
             resolver.blobs.lacks_registry(digest)
             or (may_cover and resolver.upstreams.is_declared_down(name))
-            or await self.docker_hub.would_send(name, digest, manifests, route)
+            or await self.is_from_docker_hub(name, route.ns)
         ):
             self._attempts.pop(name, None)
             return False
@@ -140,9 +154,14 @@ class ManifestDownloads:
         self._on_decline(digest)
         return True
 
-    def name_requested(self, name: Reference, route: PullRoute) -> None:
+    async def is_from_docker_hub(self, name: Reference, ns: str) -> bool:
+        """Return whether Docker Hub would send a name's manifests. In doubt, return False."""
+        hosts = await self._endpoints_of(ns)
+        check = self._resolver.upstreams.probes.latest_check(name.registry)
+        return hosts is not None and would_docker_hub_send(hosts, check)
+
+    def name_requested(self, name: Reference) -> None:
         """Record that another attempt begins, in case its client reuses a connection."""
-        self.docker_hub.pull_began(name, route)
         for manifest, attempt in self._attempts.items():
             if repository_of(manifest) == repository_of(name):
                 attempt.connection = None

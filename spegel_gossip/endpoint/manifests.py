@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 
@@ -113,15 +113,6 @@ class Manifests:
         )
         self._cache(manifest)
         return manifest
-
-    async def local_children(self, digest: Digest) -> Collection[Digest]:
-        """Return the digests that a manifest references, or none if only a peer could tell."""
-        if cached := self._cached.get(digest):
-            return cached.children
-        with suppress(InvalidManifestError, NotAManifestError):
-            if content := await self._read_local(digest):
-                return {child.digest for child in parse_manifest_untrusted(content).children}
-        return ()
 
     def is_local(self, digest: Digest) -> bool:
         return digest in self._store.blobs()

@@ -19,10 +19,10 @@ from spegel_gossip.endpoint.clients import (
     user_agent_of,
 )
 from spegel_gossip.endpoint.content import ContentFinder
-from spegel_gossip.endpoint.decline import Decliner, ask_again, loses_headers
-from spegel_gossip.endpoint.docker_hub import PullRoute
+from spegel_gossip.endpoint.decline import Decliner, ask_again
 from spegel_gossip.endpoint.hooks import Interceptor, PullPreparation
 from spegel_gossip.endpoint.logins import Logins, is_download
+from spegel_gossip.endpoint.manifest_downloads import PullRoute
 from spegel_gossip.endpoint.pause import PauseGate
 from spegel_gossip.endpoint.reasons import DeclineReason
 from spegel_gossip.endpoint.responses import (
@@ -158,7 +158,7 @@ class Mirror:
 
 def _route_of(exchange: Exchange) -> PullRoute | None:
     ns = exchange.request.query().get("ns")
-    return PullRoute(ns, exchange.connection, loses_headers(exchange.request)) if ns else None
+    return PullRoute(ns, exchange.connection) if ns else None
 
 
 def _record(ledger: Ledger, parsed: ManifestRequest | BlobRequest, request: Request) -> None:

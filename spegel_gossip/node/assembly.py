@@ -12,10 +12,8 @@ from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.inspected import InspectedParts
 from spegel_gossip.diagnostics.pull_errors import DiagnosingPuller
 from spegel_gossip.diagnostics.pull_proof import PullProof
-from spegel_gossip.endpoint.docker_hub import DockerHub
 from spegel_gossip.endpoint.host_port import HostPortGuard
 from spegel_gossip.endpoint.manifest_downloads import ManifestDownloads
-from spegel_gossip.endpoint.resolve.outages.pacing import SurveyPacing
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.endpoint.server import RegistryServer
 from spegel_gossip.interfaces.pulling import ImagePuller
@@ -113,8 +111,7 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
 
     routing = make_routing(config, machine, membership, store)
     pull_space = make_pull_space(config, storage, routing.lookup)
-    pacing = SurveyPacing(lambda: membership.gossip.live_count, machine.rng)
-    resolution = make_resolution(config, storage, routing, clock, pacing)
+    resolution = make_resolution(config, storage, routing, clock)
     resolver = resolution.resolver
 
     pump = Pump(drop_cache_above=config.drop_cache_above, thread_time=machine.thread_time)
@@ -125,8 +122,9 @@ async def build(config: NodeConfig, machine: Machine, stack: ExitStack) -> Parts
     copier = _make_copier(config, machine, routing, resolver, swarm, pull_space)
 
     proof = make_pull_proof(config, storage.containerd, resolution, routing.declarations.is_paused)
-    docker_hub = DockerHub(resolver, resolution.path.prober.known_endpoints_of)
-    manifest_downloads = ManifestDownloads(resolver, docker_hub, swarm.manifest_declined)
+    manifest_downloads = ManifestDownloads(
+        resolver, resolution.path.prober.known_endpoints_of, swarm.manifest_declined
+    )
     mirror = make_mirror(
         config,
         storage,

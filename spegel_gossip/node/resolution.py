@@ -16,7 +16,6 @@ import trio
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.endpoint.reasons import DeclineReason
 from spegel_gossip.endpoint.resolve.catalog import Catalog
-from spegel_gossip.endpoint.resolve.outages.pacing import SurveyPacing
 from spegel_gossip.endpoint.resolve.outages.shared_probes import ProbeRunner
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.endpoint.resolve.upstreams import Upstreams
@@ -55,20 +54,14 @@ class ResolutionParts:
 
 
 def make_resolution(
-    config: NodeConfig,
-    storage: StorageParts,
-    routing: RoutingParts,
-    clock: ClusterClock,
-    pacing: SurveyPacing,
+    config: NodeConfig, storage: StorageParts, routing: RoutingParts, clock: ClusterClock
 ) -> ResolutionParts:
     rules = _registry_config(config)
     path = make_pull_path(config, storage.configuration)
     opinion = None
     if storage.containerd is not None:
         opinion = make_second_opinion(config, path, storage.containerd, routing.declarations.is_paused)
-    resolver = _make_resolver(
-        config, rules, storage, routing, path=path, second_opinion=opinion, clock=clock, pacing=pacing
-    )
+    resolver = _make_resolver(config, rules, storage, routing, path=path, second_opinion=opinion, clock=clock)
     return ResolutionParts(rules=rules, path=path, opinion=opinion, resolver=resolver)
 
 
@@ -90,7 +83,6 @@ def _make_resolver(
     path: PullPath,
     second_opinion: ContainerdOpinion | None,
     clock: ClusterClock,
-    pacing: SurveyPacing,
 ) -> Resolver:
     store = storage.store
     lookup = routing.lookup
@@ -111,7 +103,6 @@ def _make_resolver(
         is_declared_down=lambda name: routing.declarations.has_outage(repository_of(name)),
         second_opinion=None if second_opinion is None else second_opinion.ask,
         is_paused=is_paused,
-        pacing=pacing,
     )
 
     async def resume_surveys() -> None:

@@ -84,6 +84,8 @@ class Run:
     """How often the registries and caches sent an `index` and a `manifest`."""
     cached_manifest_downloads: Counter = field(default_factory=Counter)
     """The caches' share of `manifest_downloads`."""
+    counted_downloads: Counter = field(default_factory=Counter)
+    """The manifests that registries sent, also to caches: by repository, and by whether a probe got them."""
     received: list = field(default_factory=list)
     """For each node: the bytes that it received over TCP."""
     unpacked: list = field(default_factory=list)
@@ -189,6 +191,7 @@ class Cluster:
         self.result.bytes_between_sites = sum(node.host.sent_to_other_sites for node in self.nodes)
         for registry in self._registries.values():
             self.result.manifest_downloads += registry.manifest_downloads
+            self.result.counted_downloads += registry.counted_downloads
             self.result.cached_manifest_downloads += registry.cached_manifest_downloads
         started = set().union(*(node.puller.started for node in self.nodes))
         self.result.needed_bytes = sum(len(self.catalog.blobs[digest]) for digest in started)

@@ -29,6 +29,7 @@ TINY_LAYERS_CHANCE = 1 / 3
 BLOCKED_CHANCE = 1 / 3
 MANIFEST_TROUBLE_CHANCE = 1 / 3
 DOCKER_HUB_CHANCE = 1 / 2
+EARLY_FAULT_CHANCE = 1 / 4
 QUEUES_CHANCE = 1 / 3
 
 
@@ -38,6 +39,7 @@ def draw(seed, sites_chance=SITES_CHANCE, far_chance=FAR_CHANCE):
         scenario = BlockedImage(f"blocked {seed}").add_to(Mishaps(seed).scenario())
         scenario = ManifestTrouble(f"manifests {seed}").add_to(scenario)
         scenario = DockerHub(f"hub {seed}").add_to(scenario)
+        scenario = EarlyFault(f"early {seed}").add_to(scenario)
     else:
         rollout = RARE_ROLLOUTS.get(seed % 20, Rollout)(seed)
         scenario = NextImage(f"next {seed}").add_to(rollout.scenario())
@@ -121,15 +123,17 @@ class ManifestTrouble(Dice):
 
 
 class DockerHub(Dice):
-    """Adds Docker Hub behind up to two caches, and images of node 0. All choices are independent."""
+    """Adds Docker Hub behind up to two caches, images of node 0, and perhaps a new image."""
 
     HOST = "docker.io"
-    KINDS = ("public", "popular", "own", "own", "private", "hiding", "empty", "failing", "silent", "dead")
+    PUBLIC_HOSTS = ("mirror.gcr.io", "public.ecr.aws")
+    PUBLIC_KINDS = ("public", "popular", "empty", "failing", "silent", "dead")
+    KINDS = (*PUBLIC_KINDS, "own", "own", "proxy", "proxy", "private", "hiding")
 
     def add_to(self, scenario):
         if not self._chance(DOCKER_HUB_CHANCE):
             return scenario
-        caches = [self._cache() for _ in range(self._pick(0, 1, 1, 1, 2, 2, 2))]
+        caches = [self._cache(host) for host in self.PUBLIC_HOSTS[: self._pick(0, 1, 1, 1, 2, 2, 2)]]
         registry = Registry(
             self.HOST,
             has_logins=True,
@@ -139,9 +143,11 @@ class DockerHub(Dice):
         repository = f"{self.HOST}/{self._pick('library', 'team')}/app"
         shared = {"held_by": (0,), "is_private": self._chance(0.3)}
         images = [Image(f"{repository}:v1", layers("hub", 2000), has_index=self._chance(0.7), **shared)]
-        if caches and self._chance(0.7):
+        if caches and not any(one.host for one in caches) and self._chance(0.7):
             own = {"blocked_with": 412, "is_only_in_caches": True, "has_index": self._chance(0.7)}
             images.append(Image(f"{repository}:own", layers("own", 2000), **shared, **own))
+        if self._chance(0.5):
+            images.append(Image(f"{repository}:new", layers("new", 2000), is_private=shared["is_private"]))
         at = self._pick(*scenario.events).at
         events = [_slow_check(self.HOST)] * self._chance(0.2)
         for node in range(1, min(3, len(scenario.nodes))):
@@ -151,8 +157,42 @@ class DockerHub(Dice):
             ]
         return _with_registry(scenario, registry, images, events)
 
-    def _cache(self):
-        return Cache(self._pick(*self.KINDS), hesitation=self._pick(0, 0, 0, 0.7))
+    def _cache(self, public_host):
+        hesitation = self._pick(0, 0, 0, 0.7)
+        if self._chance(0.3):
+            return Cache(self._pick(*self.PUBLIC_KINDS), hesitation=hesitation, host=public_host)
+        return Cache(self._pick(*self.KINDS), hesitation=hesitation)
+
+
+class EarlyFault(Dice):
+    """Adds a registry that fails soon after node 0 has pulled a public image, perhaps among private ones."""
+
+    HOST = "early.test"
+    LARGE_CLUSTER = 12
+
+    def add_to(self, scenario):
+        if not self._chance(EARLY_FAULT_CHANCE):
+            return scenario
+        if self._chance(0.5):
+            added = scenario.nodes[-1:] * (self.LARGE_CLUSTER - len(scenario.nodes))
+            scenario = replace(scenario, nodes=scenario.nodes + added)
+        if "resolve-policy" not in dict(scenario.settings) and self._chance(0.4):
+            scenario = replace(
+                scenario, settings=(*scenario.settings, ("resolve-policy", f"{self.HOST}/.*=login"))
+            )
+        public = Image(f"{self.HOST}/public/app:v1", layers("public", 2000))
+        images = [
+            Image(f"{self.HOST}/team/app{number}:v1", layers(f"team{number}-", 2000), is_private=True)
+            for number in range(self._pick(0, 4, 12))
+        ]
+        images.insert(self._rng.randint(0, len(images)), public)
+        at = self._pick(*scenario.events).at
+        events = [Pull(at + turn / 20, 0, one.name, one.is_private) for turn, one in enumerate(images)]
+        kind, requests = self._pick((429, "manifests"), (503, "all"), ("refuses", "all"))
+        fault = RegistryFault(at + self._pick(6, 10, 20), kind, requests=requests, registry=self.HOST)
+        events += [fault, Pull(fault.at + 1, self._rng.randrange(1, len(scenario.nodes)), public.name)]
+        registry = Registry(self.HOST, has_logins=True, refuses_guests_with=self._pick(401, 403, 404))
+        return _with_registry(scenario, registry, images, events)
 
 
 def _slow_check(registry):

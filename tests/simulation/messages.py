@@ -18,6 +18,7 @@ class Request:
     method: str
     target: str
     headers: dict
+    body: bytes = b""
 
     @property
     def path(self):
@@ -61,7 +62,7 @@ class Connection:
 
     async def request(self, request):
         """Send a request, and return the response without its body."""
-        self.end.send(_head(f"{request.method} {request.target} HTTP/1.1", request.headers))
+        self.end.send(_head(f"{request.method} {request.target} HTTP/1.1", request.headers) + request.body)
         line, headers = await self.read_head()
         if request.method != "HEAD":
             self._is_chunked = headers.get("transfer-encoding") == "chunked"

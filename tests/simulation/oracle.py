@@ -1,6 +1,7 @@
 """Judges each pull of a scenario against the same pull without mirrors.
 
-The rules for time are in `timing`, and those for the registries' bytes in `copies`.
+The rules for time are in `timing`, those for the registries' bytes in `copies`, and the rule for their pull
+limits in `counted_downloads`.
 """
 
 import math
@@ -9,6 +10,7 @@ from functools import cache
 from simulation.cluster import PATIENCE, run
 from simulation.content import release_of
 from simulation.copies import judge_copies
+from simulation.counted_downloads import judge_counted_downloads
 from simulation.faults import name_of, overlap, registry_faults, runtime_faults
 from simulation.registry import Catalog
 from simulation.scenario import (
@@ -46,6 +48,9 @@ PROBE_HESITATION = 1.5
 CHECK_MEMORY = 10
 """Seconds for which a mirror relies on a good check of a registry."""
 
+SURVEY_SECONDS = 2
+"""The time that a mirror has to survey a repository after a pull."""
+
 SHORT_PAUSE = 3
 
 
@@ -71,6 +76,7 @@ def findings_of(verdict, catalog, judge):
     for position in sorted(verdict.mirrored.pulls):
         yield from _Judge(verdict, catalog, position).findings(judge)
     yield from judge_copies(verdict, judge)
+    yield from judge_counted_downloads(verdict)
 
 
 class _Judge:
@@ -102,6 +108,7 @@ class _Judge:
             (FAILED, self._failed),
             (NO_COVER, self._uncovered),
             (NO_COVER, self._uncovered_rate_limit),
+            (NO_COVER, self._uncovered_public_image),
         )
         for rule, check in checks:
             if (rule == WRONG or self._pull.cancel_after == math.inf) and (text := check()):
@@ -319,6 +326,20 @@ class _Judge:
         first, limited_at = self._attempts[0], faults[0].at
         if is_promised and first.digest is None and limited_at <= pull.at and self._is_held(limited_at):
             return f"downloads are rate-limited, and the first attempt fails ({first.error})"
+        return None
+
+    def _uncovered_public_image(self):
+        """If all manifests get a 429, the first retry is covered, soon after the repository's first pull."""
+        pull, registry = self._pull, self._scenario.registry(self._registry)
+        if [(one.kind, one.requests, one.duration) for one in self._registry_faults] != [
+            (429, "manifests", math.inf)
+        ]:
+            return None
+        is_surveyed = not (registry.caches or registry.drops_probes or self._policy == "registry")
+        limited_at = self._registry_faults[0].at
+        is_promised = is_surveyed and not self._is_private and self._is_held(limited_at - SURVEY_SECONDS)
+        if is_promised and pull.retries and limited_at <= pull.at and not self._attempts[:2][-1].digest:
+            return f"manifests are rate-limited, and the first retry fails ({self._attempts[:2][-1].error})"
         return None
 
     def _waits_for_timeouts(self, fault, is_silent):

@@ -353,8 +353,8 @@ class _Pull:
             statuses.append(status)
             challenge = response.headers.get("www-authenticate", "")
             is_final = len(statuses) >= attempts or (is_repeated and "error=" in challenge)
-            if status == 401 and source in self._hosts and source != self._puller.mirror and not is_final:
-                self._tokens[source] = await self._log_in(challenge)
+            if status == 401 and source in self._hosts and not is_final:
+                self._tokens[source] = await self._log_in(source, challenge)
             elif status == 401:
                 raise PullError("pull access denied")
             elif len(statuses) >= attempts or not (
@@ -382,10 +382,14 @@ class _Pull:
             headers = headers | {"referer": f"http://{host[0]}{target}"}
             host, target = (url.hostname, url.port or 80), url._replace(scheme="", netloc="").geturl()
 
-    async def _log_in(self, challenge):
-        realm = re.search(r'realm="http://([^/]+)', challenge)
-        host = realm[1] if realm else self._registry, 80
-        request = Request("GET", "/token", {"authorization": LOGIN} if self._has_login else {})
+    async def _log_in(self, source, challenge):
+        realm = urlsplit(re.search(r'realm="([^"]+)', challenge)[1])
+        host, target = (realm.hostname, realm.port or 80), realm._replace(scheme="", netloc="").geturl()
+        if self._has_login and source == self._puller.mirror:
+            form = b"username=user&password=password"
+            request = Request("POST", target, {"content-length": len(form)}, form)
+        else:
+            request = Request("GET", target, {"authorization": LOGIN} if self._has_login else {})
         try:
             response, connection = await self._round_trip(host, request)
         except (OSError, trio.TooSlowError) as error:
@@ -396,7 +400,8 @@ class _Pull:
             self._release(host, connection)
         if response.status != 200:
             raise PullError(f"failed to fetch a token: status {response.status}")
-        return json.loads(body)["token"]
+        document = json.loads(body)
+        return document.get("token") or document["access_token"]
 
     async def _round_trip(self, host, request):
         request.headers |= {

@@ -18,6 +18,9 @@ CONFIG = "application/vnd.oci.image.config.v1+json"
 LAYER = "application/vnd.oci.image.layer.v1.tar+gzip"
 LOGIN = "Basic dXNlcjpwYXNzd29yZA=="
 
+PROXY_DOWNLOAD = 0.2
+"""Seconds in which a pull-through cache downloads a manifest."""
+
 _PATH = re.compile(r"/v2/(.+)/(manifests|blobs)/([^/]+)")
 
 
@@ -101,6 +104,10 @@ def _has_login(request):
     return request.headers.get("authorization") in {LOGIN, "Bearer user"}
 
 
+def _is_probe(request):
+    return request.headers["user-agent"].endswith("(probe)")
+
+
 def _token(is_user):
     return Response(200, {}, b'{"token": "user"}' if is_user else b'{"token": "anonymous"}')
 
@@ -118,6 +125,9 @@ class RegistryModel:
         self.manifest_downloads = Counter()
         self.cached_manifest_downloads = Counter()
         """The caches' share of `manifest_downloads`."""
+        self.counted_downloads = Counter()
+        """The manifests that the registry itself has sent, by repository and by whether a probe got them."""
+        self._at_proxy = set()
         self.probed = Counter()
         """The bytes of each blob that mirrors have requested, even if they did not wait for all."""
         self._is_sending_manifest = False
@@ -175,7 +185,7 @@ class RegistryModel:
             is_html = self._settings.has_html_root
             response = Response(200, {"content-type": "text/html"}) if is_html else Response(200, {}, b"{}")
         elif match[1] in self._private and not is_user:
-            response = self._challenge(',error="insufficient_scope"')
+            response = self._refuse_guest()
         elif match[3] in self._only_in_caches:
             response = Response(404)
         elif self._settings.is_hosted and match[2] == "blobs":
@@ -192,7 +202,13 @@ class RegistryModel:
             digest = response.headers["docker-content-digest"]
             self._used_at[match[1], digest] = self._wall_clock()
             self.manifest_downloads[self._catalog.labels[digest]] += 1
+            self.counted_downloads[f"{self._settings.host}/{match[1]}", _is_probe(request)] += 1
         return response
+
+    def _refuse_guest(self):
+        if self._settings.refuses_guests_with == 401:
+            return self._challenge(',error="insufficient_scope"')
+        return Response(self._settings.refuses_guests_with)
 
     async def _take_manifest_turn(self):
         if self._is_sending_manifest:
@@ -232,11 +248,20 @@ class RegistryModel:
         if cache.kind == "popular" and not match[1].startswith("library/"):
             return Response(404)
         response = self._content(request, *match.groups())
+        if (cache.kind, match[2], response.status) == ("proxy", "manifests", 200):
+            await self._fill_proxy(name, match[1], response.headers["docker-content-digest"])
         if (request.method, match[2], response.status) == ("GET", "manifests", 200):
             label = self._catalog.labels[response.headers["docker-content-digest"]]
             self.manifest_downloads[label] += 1
             self.cached_manifest_downloads[label] += 1
         return response
+
+    async def _fill_proxy(self, name, repository, digest):
+        """Like Distribution, the cache downloads a manifest for each request that finds it missing."""
+        if (name, repository, digest) not in self._at_proxy:
+            self.counted_downloads[f"{self._settings.host}/{repository}", False] += 1
+            await trio.sleep(PROXY_DOWNLOAD)
+            self._at_proxy.add((name, repository, digest))
 
     def _challenge(self, more="", token_host=None):
         realm = f"http://{token_host or self._settings.token_host}/token"
@@ -253,6 +278,6 @@ class RegistryModel:
         media_type = media_type if kind == "manifests" else "application/octet-stream"
         headers = {"content-type": media_type, "docker-content-digest": digest}
         response = Response(200, headers, self._catalog.blobs[digest]).for_range(request)
-        if request.headers["user-agent"].endswith("(probe)"):
+        if _is_probe(request):
             self.probed[digest] += len(response.body)
         return response

@@ -84,6 +84,7 @@ class Cache(_Value):
     | public  | serves the public images, also while the registry is down   |
     | popular | serves only those in the project `library`                  |
     | own     | serves only those that the registry lacks, to anyone        |
+    | proxy   | downloads a manifest that it lacks, even to answer a `HEAD` |
     | open    | also serves the private ones to anyone, as Spegel does      |
     | private | serves every image to a login, and refuses guests with 401  |
     | hiding  | the same, but a guest's token gets a 404                    |
@@ -94,12 +95,14 @@ class Cache(_Value):
     """
 
     kind: Literal[
-        "public", "popular", "own", "open", "private", "hiding", "empty", "failing", "silent", "dead"
+        "public", "popular", "own", "proxy", "open", "private", "hiding", "empty", "failing", "silent", "dead"
     ]
     path: str = ""
     """A path below `/v2`, such as `/hub`, which hosts.toml gives with `override_path`."""
     hesitation: float = 0
     """Seconds before each response."""
+    host: str = ""
+    """A well-known name, such as `mirror.gcr.io`."""
 
 
 @value
@@ -112,6 +115,8 @@ class Registry(_Value):
     """Seconds before each response."""
     has_logins: bool = False
     """Whether requests need a bearer token, if only an anonymous one."""
+    refuses_guests_with: int = 401
+    """The status for a private repository and an anonymous token."""
     has_html_root: bool = False
     """Whether `/v2/` is an empty page of type text/html, as on registry.k8s.io."""
     cache: Cache | None = None
@@ -129,7 +134,7 @@ class Registry(_Value):
     def caches(self):
         """The caches by host name, in the order of hosts.toml."""
         caches = {f"cache-{self.host}": self.cache, f"second-cache-{self.host}": self.second_cache}
-        return {name: cache for name, cache in caches.items() if cache}
+        return {cache.host or name: cache for name, cache in caches.items() if cache}
 
     @property
     def token_host(self):

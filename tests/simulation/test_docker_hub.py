@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from simulation.oracle import judge
-from simulation.scenario import Cache, Image, Node, Pull, Push, Registry, Scenario, layers
+from simulation.scenario import Cache, Image, Node, Pull, Push, Registry, RegistryFault, Scenario, layers
 
 HUB = "docker.io"
 APP = Image(f"{HUB}/team/app:v1", layers("app", 2000), held_by=(0,), has_index=True)
@@ -39,21 +39,31 @@ def test_docker_hub_alone_sends_no_manifest_that_a_peer_has(host, count):
     assert downloads(play(Registry(host), (replace(APP, name=f"{host}/team/app:v1"),))) == (count, 0)
 
 
-SLOW_MISS = Cache("empty", hesitation=2)
+def google(kind, **more):
+    return Cache(kind, host="mirror.gcr.io", **more)
+
+
+AMAZON = Cache("public", "/docker", host="public.ecr.aws")
 SENDERS = {
-    "the cache has the image": (hub("public"), APP, (0, 1)),
-    "the cache is slow to send it": (hub(Cache("public", hesitation=2)), APP, (0, 1)),
-    "the cache wants a login": (hub("private"), APP, (0, 1)),
-    "the cache lacks the image": (hub("popular"), APP, (0, 0)),
-    "the cache lacks a private image": (hub("popular"), PRIVATE, (0, 0)),
-    "the cache is slow to miss a private image": (hub(SLOW_MISS), PRIVATE, (0, 0)),
-    "the cache is dead": (hub("dead"), APP, (0, 0)),
-    "the cache is silent": (hub("silent"), APP, (0, 0)),
-    "the cache fails for a private image": (hub("failing"), PRIVATE, (1, 0)),
+    "an own cache has the image": (hub("public"), APP, (0, 1)),
+    "an own cache is slow to send it": (hub(Cache("public", hesitation=2)), APP, (0, 1)),
+    "an own cache wants a login": (hub("private"), APP, (0, 1)),
+    "an own cache lacks the image": (hub("popular"), APP, (1, 0)),
+    "an own cache is dead": (hub("dead"), APP, (1, 0)),
+    "an own cache fails for a private image": (hub("failing"), PRIVATE, (1, 0)),
     "the second cache has the image": (hub("empty", "public"), APP, (0, 1)),
     "the second cache is silent": (hub("public", "silent"), APP, (0, 1)),
-    "both caches lack a private image": (hub("empty", "popular"), PRIVATE, (0, 0)),
-    "Docker Hub is far": (hub("empty", is_hosted=True, latency=0.08), PRIVATE, (0, 0)),
+    "an own cache follows a public one": (hub(google("empty"), "public"), APP, (0, 1)),
+    "a public cache has the image": (hub(google("public")), APP, (0, 0)),
+    "a public cache lacks the image": (hub(google("popular")), APP, (0, 0)),
+    "a public cache lacks a private image": (hub(google("popular")), PRIVATE, (0, 0)),
+    "a public cache is slow to miss it": (hub(google("empty", hesitation=2)), PRIVATE, (0, 0)),
+    "a public cache is dead": (hub(google("dead")), APP, (0, 0)),
+    "a public cache is silent": (hub(google("silent")), APP, (0, 0)),
+    "a public cache fails for a private image": (hub(google("failing")), PRIVATE, (0, 0)),
+    "both public caches lack a private image": (hub(google("empty"), AMAZON), PRIVATE, (0, 0)),
+    "Docker Hub is far": (hub(google("empty"), is_hosted=True, latency=0.08), PRIVATE, (0, 0)),
+    "probes are blocked": (hub(google("empty"), drops_probes=True), PRIVATE, (0, 0)),
 }
 
 
@@ -62,26 +72,54 @@ def test_a_peer_sends_the_manifests_only_in_place_of_docker_hub(registry, image,
     assert downloads(play(registry, (image,))) == counts
 
 
-def test_a_herd_costs_one_download_behind_a_cache_that_lacks_the_image():
+@pytest.mark.parametrize("kind", ["popular", "failing", "dead"])
+def test_without_renewal_an_own_cache_that_lacks_the_image_costs_no_download(kind):
+    assert downloads(play(hub(kind), (APP,), settings=(("renew-manifests", "false"),))) == (0, 0)
+
+
+def test_a_herd_costs_one_download_behind_a_public_cache_that_lacks_the_image():
     pulls = (Pull(0, node, APP.name) for node in range(4))
 
-    assert downloads(play(hub("popular"), (replace(APP, held_by=()),), *pulls, nodes=4)) == (1, 0)
+    assert downloads(play(hub(google("popular")), (replace(APP, held_by=()),), *pulls, nodes=4)) == (1, 0)
 
 
 def test_a_moved_tag_costs_one_download_although_each_node_has_the_name():
+    far = hub(google("popular"), is_hosted=True, latency=0.05)
     new = replace(APP, layers=layers("new", 2000), held_by=())
     events = Push(0, new), *(Pull(1 + node / 100, node, APP.name) for node in range(3))
 
-    assert downloads(play(hub("popular"), (replace(APP, held_by=(0, 1, 2)),), *events, nodes=3)) == (1, 0)
+    assert downloads(play(far, (replace(APP, held_by=(0, 1, 2)),), *events, nodes=3)) == (1, 0)
 
 
-@pytest.mark.parametrize("order", [1, -1], ids=["popular first", "rare first"])
-def test_a_cache_of_popular_images_gets_only_their_downloads(order):
-    popular = replace(APP, name=f"{HUB}/library/app:v1", layers=layers("popular", 2000))
-    images = (popular, PRIVATE)[::order]
-    pulls = [Pull(2 * turn, 1, image.name, has_login=True) for turn, image in enumerate(images)]
+def test_a_cold_cache_downloads_each_manifest_once():
+    images = [replace(APP, name=f"{HUB}/team/app:v{number}", held_by=()) for number in range(5)]
+    verdict = play(hub("proxy"), tuple(images))
 
-    assert downloads(play(hub("popular"), images, *pulls)) == (0, 1)
+    assert verdict.mirrored.counted_downloads.total() == 2 * len(images)
+
+
+@pytest.mark.parametrize("image", [APP, PRIVATE], ids=["public", "private"])
+@pytest.mark.parametrize("is_warm", [False, True], ids=["at a peer", "warm"])
+def test_a_held_image_pulls_at_the_limit_behind_a_public_cache(image, is_warm):
+    limit = RegistryFault(0, 429, requests="downloads", registry=HUB)
+    new = replace(image, name=f"{HUB}/team/app:v2", layers=layers("v2", 2000), held_by=())
+    settings = (("warm-updates", str(is_warm).lower()), ("spare-budget", "1GiB"))
+    events = (
+        Pull(0, 0, new.name, has_login=True),
+        replace(limit, at=15),
+        Pull(16, 1, new.name, True, retries=0),
+    )
+    far = hub(google("empty"), is_hosted=True, latency=0.05)
+    verdict = play(far, (replace(image, held_by=(0, 1)), new), *events, settings=settings)
+
+    assert [bool(run.pulls[2][0].digest) for run in (verdict.control, verdict.mirrored)] == [False, True]
+
+
+def test_a_public_image_arrives_on_the_first_retry_at_the_limit_behind_an_own_cache():
+    limit = RegistryFault(0, 429, requests="downloads", registry=HUB)
+    verdict = play(hub("empty"), (APP,), limit, Pull(1, 1, APP.name))
+
+    assert [bool(one.digest) for one in verdict.mirrored.pulls[1]] == [False, True]
 
 
 @pytest.mark.parametrize("is_private", [False, True], ids=["public", "private"])

@@ -9,8 +9,8 @@ from simulation.scenario import Scenario
 
 WRONG, FAILED, LATE, NO_COVER = "wrong image", "failed", "late", "no outage cover"
 COSTLY, CRASHED, GROWS = "extra copies", "crashed", "keeps growing"
-LEFT, UNSAFE = "left behind", "unsafe copy"
-RULES = WRONG, FAILED, LATE, NO_COVER, COSTLY, CRASHED, GROWS, LEFT, UNSAFE
+LEFT, UNSAFE, COUNTED = "left behind", "unsafe copy", "more manifest downloads"
+RULES = WRONG, FAILED, LATE, NO_COVER, COSTLY, CRASHED, GROWS, LEFT, UNSAFE, COUNTED
 
 EXCEPTIONS = EXCEPTED, EXCEPTED_COST = "late by a known exception", "extra copies by a known exception"
 """Over a limit, for a cause that `simulation.exceptions` lists. Counted, but fails no search."""

@@ -263,6 +263,8 @@ class _HubDice(_Dice):
             cache=first,
             second_cache=second,
             has_index=self._chance(0.7),
+            # A public cache has no images of its own, and so blocks none.
+            is_cache_public=first in {"empty", "failing", "dead", "slow to miss"} and self._chance(0.7),
         )
 
 

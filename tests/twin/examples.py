@@ -59,6 +59,9 @@ def _docker_hub(*steps, setup=Setup(), access="public", **caches):  # noqa: B008
 
 
 cache_before_docker_hub = _docker_hub(Pull(), Pull(), cache="empty", access="private")
+public_cache_before_docker_hub = _docker_hub(
+    Pull(), Pull(by_digest=True), cache="empty", is_cache_public=True, access="private"
+)
 blocked_tag_beside_docker_hub = _docker_hub(
     Pull(), Pull(is_of_blocked_tag=True, has_neighbour=True), cache="own"
 )

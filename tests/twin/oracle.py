@@ -1,6 +1,5 @@
 """Compares the twins. Each rule yields the ways in which an attempt or a phase differs with the mirror."""
 
-import math
 from collections import Counter
 from dataclasses import dataclass
 
@@ -13,9 +12,6 @@ ALLOWANCE = 3.0
 
 CHECK_INTERVAL = 12.0
 """Seconds after a pull for which the mirror may still take the registry for working, with a margin."""
-
-VERDICT_WAIT = 0.5
-"""Seconds for which a pull waits for the probe of the caches before Docker Hub."""
 
 LAST_RETRY = 2
 
@@ -51,7 +47,7 @@ def differences(case, *, judges_time):
     elif case.phase is None:
         rules = [_result, _credentials, _requests, _counted_pulls, _leftovers, _source, _cover, _findings]
         rules.append(_download_cover)
-        timed = [_time, _prompt_cover, _prompt_probe]
+        timed = [_time, _prompt_cover]
     elif case.phase.at_once or case.phase.has_large_image:
         rules, timed = [_result, _credentials, _cover], [_prompt_cover]
     else:
@@ -160,45 +156,35 @@ def _requests(attempt):
 
 def _counted_pulls(attempt):
     """A registry counts each manifest that it sends against the pull limit."""
-    for one in attempt.mirrored.requests:
-        is_sent = (one.method, one.status) == ("GET", 200) and "/manifests/" in one.path and not one.met_fault
-        if is_sent and one.role == "registry" and one.sender != "pull":
-            yield Difference("counted pull", f"a {one.sender} has downloaded a manifest")
-    if _is_counted_by_docker_hub(attempt) and not _has_waited_for_probe(attempt):
+    plain, mirrored = _counted_downloads(attempt.plain), _counted_downloads(attempt.mirrored)
+    for sender in mirrored.keys() - {"pull"}:
+        yield Difference("counted pull", f"a {sender} has downloaded a manifest")
+    # A pull that gets further needs more manifests.
+    if attempt.plain.image == attempt.mirrored.image and mirrored["pull"] > plain["pull"]:
+        yield Difference("more manifest downloads", f"{mirrored['pull']}, with no mirror {plain['pull']}")
+    if _spares_docker_hub(attempt) and any(
+        (one.role, one.step, one.status) == ("registry", "manifest", 200) and not one.met_fault
+        for one in attempt.mirrored.requests
+    ):
         yield Difference("counted by Docker Hub", "a peer has the manifest")
 
 
-def _prompt_probe(attempt):
-    """On a slow machine, the probe of the caches can take longer than a pull waits for it."""
-    if _is_counted_by_docker_hub(attempt) and _has_waited_for_probe(attempt):
-        yield Difference("counted by Docker Hub", "the probe of the caches was late")
-
-
-def _is_counted_by_docker_hub(attempt):
-    return _spares_docker_hub(attempt) and any(
-        (one.role, one.step, one.status) == ("registry", "manifest", 200) and not one.met_fault
-        for one in attempt.mirrored.requests
+def _counted_downloads(result):
+    """Count the manifests that the registry has sent, by sender."""
+    return Counter(
+        one.sender
+        for one in result.requests
+        if (one.role, one.method, one.status) == ("registry", "GET", 200)
+        if "/manifests/" in one.path and not one.met_fault
     )
 
 
-def _has_waited_for_probe(attempt):
-    own = [one for one in attempt.mirrored.requests if one.sender == "pull"]
-    resolved_at = max((one.at for one in own if one.resolves), default=math.inf)
-    downloaded_at = min((one.at for one in own if one.step == "manifest"), default=-math.inf)
-    return bool(attempt.story.caches) and downloaded_at - resolved_at >= VERDICT_WAIT
-
-
 def _spares_docker_hub(attempt):
-    """Whether a peer must send the manifests, because no cache before Docker Hub may have or hide them."""
+    """Whether a peer must send the manifests, because no host is a cache that may block them."""
     story, situation = attempt.story, attempt.situation
     is_held = situation.mirror == "up" and situation.at_peer == situation.current
-    is_clear = not (attempt.pull.faults or attempt.are_probes_blocked or attempt.are_probes_inconclusive)
-    passed = {"empty", "own"}
-    if story.access == "public" and story.quirk != "no digest":
-        passed |= {"dead", "failing"}
-    elif attempt.setup.header == "Authorization" or (story.has_blocked_tag and situation.has_failed_before):
-        passed = set()  # The download may belong to a name that a cache has resolved.
-    return story.name == "Docker Hub" and passed.issuperset(story.caches.values()) and is_held and is_clear
+    has_own_cache = len(story.caches) > story.is_cache_public
+    return story.name == "Docker Hub" and is_held and not (has_own_cache or attempt.pull.faults)
 
 
 def _downloads_at_once(attempt):

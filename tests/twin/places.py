@@ -66,7 +66,9 @@ def hosts_of(story, number):
         ),
         Host("token", f"token-{number}.lab", f"10.88.{number}.2"),
         Host("cdn", f"cdn-{number}.lab", f"10.88.{number}.3"),
-        Host("cache", f"cache-{number}.lab", f"10.88.{number}.4"),
+        Host(
+            "cache", "mirror.gcr.io" if story.is_cache_public else f"cache-{number}.lab", f"10.88.{number}.4"
+        ),
     ]
     if story.second_cache != "none":
         hosts.append(Host("second cache", f"second-cache-{number}.lab", f"10.88.{number}.6"))

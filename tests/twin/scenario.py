@@ -177,6 +177,9 @@ class Story(_Terse):
 
     second_cache: str = "none"
 
+    is_cache_public: bool = False
+    """Whether the first cache is `mirror.gcr.io`."""
+
     cache_resolves: bool = True
     """Whether the cache has the capability `resolve`."""
 

@@ -25,6 +25,7 @@ LONG_EXAMPLES = (
     "moved_registry_returns",
     "outages_with_more_hosts",
     "own_logins",
+    "public_cache_before_docker_hub",
     "refusal_and_then_a_rate_limit",
     "transient_error_after_a_move",
     "unused_token_service",
@@ -101,7 +102,7 @@ def test_an_outage_is_proved_once_and_only_by_real_evidence(version):
 
 @pytest.mark.matrix
 @pytest.mark.parametrize("name", ["silent_second_cache", "cache_behind_a_proxy"])
-def test_a_pull_does_not_wait_for_the_probe_of_a_cache(name):
+def test_a_cache_that_the_mirror_cannot_reach_delays_no_pull(name):
     assert_alike(getattr(examples, name), NEWEST, judges_time=True)
 
 

@@ -10,7 +10,6 @@ from typing import Final
 import trio
 
 from spegel_gossip.endpoint.resolve.decision import NameDecision, Need, Origin, Situation, decide
-from spegel_gossip.endpoint.resolve.outages.pacing import SurveyPacing
 from spegel_gossip.endpoint.resolve.outages.proof import OutageProver
 from spegel_gossip.endpoint.resolve.outages.shared_probes import SKIPPED, ProbeRun, ProbeRunner
 from spegel_gossip.endpoint.resolve.outages.survey import Surveyor
@@ -55,7 +54,6 @@ class Upstreams:
         is_declared_down: Callable[[Reference], bool],
         second_opinion: SecondOpinion | None,
         is_paused: Callable[[], bool],
-        pacing: SurveyPacing | None = None,
     ) -> None:
         self.probes = probes
         self.is_declared_down = is_declared_down
@@ -64,7 +62,7 @@ class Upstreams:
         self.has_had_root = probes.has_had_root
         self.send_probe = probes.send
         self._prover = OutageProver(probes, second_opinion)
-        self._surveyor = Surveyor(probes, pacing or SurveyPacing(), is_paused)
+        self._surveyor = Surveyor(probes, is_paused)
         self.resume_surveys = self._surveyor.resume
         self.survey_image = self._surveyor.survey_image
 

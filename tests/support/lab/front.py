@@ -132,7 +132,9 @@ class _Handler(BaseHTTPRequestHandler):
     def _forward(self, path):
         namespace = self.server.namespace
         with closing(namespace.http(namespace.address, REGISTRY_PORT)) as upstream:
-            upstream.request(self.command, path, headers=dict(self.headers))
+            # Distribution sends an `Accept` header for each media type.
+            headers = {name: ", ".join(self.headers.get_all(name)) for name in self.headers}
+            upstream.request(self.command, path, headers=headers)
             response = upstream.getresponse()
             self.send_response_only(response.status)
             for name, value in response.getheaders():

@@ -5,7 +5,6 @@ evidence       what this node has seen of one registry, without I/O
 proof          turns a run of failures into the proof of an outage, with more probes and with test pulls
 downloads      tells a failing download of a manifest from a refused one
 survey         learns what an outage requires while the registry is up
-pacing         spaces out the surveys that a registry refuses
 access         remembers what the responses prove about a repository
 reachability   remembers how far the cluster's probes of a registry have got
 """

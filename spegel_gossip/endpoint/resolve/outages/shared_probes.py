@@ -106,6 +106,9 @@ class KnownRegistry:
     check: ProbeRun | None = None
     """The latest `GET /v2/` for a pull, unless a probe has failed since."""
 
+    check_result: ProbeResult = NO_RESULT
+    """The result of the latest `GET /v2/` that has ended."""
+
     failed: BoundedTable[str, ProbeRun] = field(default_factory=lambda: BoundedTable(MAX_PLACES))
     """The latest failed probe of each repository, for `doctor`."""
 
@@ -162,6 +165,9 @@ class ProbeRunner:
 
     def latest_result(self, registry: str) -> ProbeResult:
         return known.result if (known := self.registries.get(registry)) else NO_RESULT
+
+    def latest_check(self, registry: str) -> ProbeResult:
+        return known.check_result if (known := self.registries.get(registry)) else NO_RESULT
 
     def best_contact(self, registry: str) -> Contact:
         return self.reachability.contact(registry, self.latest_result(registry))
@@ -348,6 +354,8 @@ class ProbeRunner:
         if run.repeats is not None:
             registry.evidence.failed(result, run.repository, run.started_at, now)
             return
+        if run.kind is ProbeKind.PING:
+            registry.check_result = result
         if registry.latest is None or registry.latest.started_at <= run.started_at:
             registry.latest = run
             registry.round_trip = result.round_trip or registry.round_trip

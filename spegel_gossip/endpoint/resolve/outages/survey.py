@@ -8,7 +8,6 @@ At startup, a mirror surveys the registries of its node's images.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final
@@ -16,11 +15,10 @@ from typing import Final
 import trio
 
 from spegel_gossip.endpoint.resolve.grants import open_key
-from spegel_gossip.endpoint.resolve.outages.pacing import SurveyPacing
-from spegel_gossip.endpoint.resolve.outages.shared_probes import MAX_REGISTRIES, ProbeRunner
+from spegel_gossip.endpoint.resolve.outages.shared_probes import ProbeRunner
 from spegel_gossip.interfaces.facts import Fact
 from spegel_gossip.oci.reference import Reference, repository_of
-from spegel_gossip.probes.results import Contact, ProbeKind, ProbeOutcome, ProbeResult
+from spegel_gossip.probes.results import Contact, ProbeKind, ProbeResult
 from spegel_gossip.util.bounded import BoundedTable
 
 SURVEY_INTERVAL_MS: Final = 3_600_000
@@ -32,37 +30,43 @@ SURVEY_RETRY_MS: Final = 600_000
 MAX_SURVEYED: Final = 4_096
 """At the limit, the oldest repository may be probed again, or the oldest waiting survey is dropped."""
 
+SUSPICIOUS_STATUSES: Final = frozenset({400, 403, 404})
+"""A firewall such as CrowdSec bans an address that gets these for over ten paths, and forgets one in 10 s.
+
+A survey has no login, so some registries respond in this way for each private repository. A 401 is harmless.
+"""
+
+REFUSAL_PAUSE: Final = 30.0
+"""Seconds for which a project's surveys wait after one of `SUSPICIOUS_STATUSES`."""
 
 _Survey = Callable[[], Awaitable[Sequence[ProbeResult]]]
 """Runs one survey, and returns the results of the probes that it has sent."""
 
 
 class Surveyor:
-    """Runs each registry's surveys one at a time, and pauses after each refusal.
+    """Runs each project's surveys one at a time, and pauses after a response that a firewall counts.
 
-    The newest survey goes first, so that a public repository need not wait for a backlog of private ones.
+    The repositories of a project are usually all public or all private, so a pause rarely delays a public
+    one. For the same purpose, the newest survey goes first.
     """
 
-    def __init__(self, probes: ProbeRunner, pacing: SurveyPacing, is_paused: Callable[[], bool]) -> None:
+    def __init__(self, probes: ProbeRunner, is_paused: Callable[[], bool]) -> None:
         self._probes = probes
-        self._pacing = pacing
         self._is_paused = is_paused
         self._postponed: BoundedTable[str, Callable[[], None]] = BoundedTable(MAX_SURVEYED)
         self._due_at_ms: BoundedTable[str, int] = BoundedTable(MAX_SURVEYED)
-        self._begins_at: BoundedTable[str, float] = BoundedTable(MAX_REGISTRIES)
         self._waiting: dict[str, BoundedTable[str, _Survey]] = {}
-        """By registry and subject. A registry has an entry while a task works on its surveys."""
+        """By project and subject. A project has an entry while a task works on its surveys."""
 
     def survey_repository(self, name: Reference) -> None:
-        self._request(name.registry, repository_of(name), partial(self._survey, name), may_wait=True)
+        self._request(_project_of(name), repository_of(name), partial(self._survey, name))
 
     def survey_registry(self, name: Reference) -> None:
-        self._request(name.registry, name.registry, partial(self._survey, name), may_wait=True)
+        self._request(_project_of(name), name.registry, partial(self._survey, name))
 
     def survey_image(self, image: Reference) -> None:
         """Open a digest to every pod under the policy `login`, if the registry serves it without a login."""
-        # Running pulls on other nodes need the result.
-        self._request(image.registry, str(image), partial(self._survey_image, image), may_wait=False)
+        self._request(_project_of(image), str(image), partial(self._survey_image, image))
 
     def resume(self) -> None:
         """Start the surveys that a pause has postponed. Without them, an outage might not be covered."""
@@ -71,40 +75,31 @@ class Surveyor:
         for request in postponed.values():
             request()
 
-    def _request(self, registry: str, subject: str, survey: _Survey, *, may_wait: bool) -> None:
+    def _request(self, project: str, subject: str, survey: _Survey) -> None:
         now_ms = self._probes.unix_ms()
         if self._is_paused():
-            self._postponed[subject] = partial(self._request, registry, subject, survey, may_wait=may_wait)
+            self._postponed[subject] = partial(self._request, project, subject, survey)
         elif now_ms >= self._due_at_ms.get(subject, 0):
             self._due_at_ms[subject] = now_ms + SURVEY_RETRY_MS
-            begins_at = self._next_beginning(registry) if may_wait else 0.0
-            self._probes.start_soon(partial(self._run_in_turn, registry, subject, survey, begins_at))
+            if project not in self._waiting:
+                self._waiting[project] = BoundedTable(MAX_SURVEYED)
+                self._probes.start_soon(partial(self._run_queue, project))
+            self._waiting[project][subject] = survey
 
-    def _next_beginning(self, registry: str) -> float:
-        """A registry's surveys share one delay. With separate delays, some node would always begin early."""
-        if self._begins_at.get(registry, -math.inf) < (now := trio.current_time()):
-            self._begins_at[registry] = now + self._pacing.spread()
-        return self._begins_at[registry]
-
-    async def _run_in_turn(self, registry: str, subject: str, survey: _Survey, begins_at: float) -> None:
-        await trio.sleep_until(begins_at)
-        if registry in self._waiting:
-            self._waiting[registry][subject] = survey
-            return
-        waiting = self._waiting[registry] = BoundedTable(MAX_SURVEYED)
-        waiting[subject] = survey
+    async def _run_queue(self, project: str) -> None:
+        waiting = self._waiting[project]
         try:
             while waiting:
-                await self._run(registry, *waiting.popitem())
+                await self._run(project, *waiting.popitem())
         finally:
-            del self._waiting[registry]
+            del self._waiting[project]
 
-    async def _run(self, registry: str, subject: str, survey: _Survey) -> None:
+    async def _run(self, project: str, subject: str, survey: _Survey) -> None:
         if self._is_paused():
             self._due_at_ms.pop(subject, None)
-            self._request(registry, subject, survey, may_wait=True)
-        elif any(map(_is_refusal, await survey())):
-            await trio.sleep(self._pacing.pause_after_refusal())
+            self._request(project, subject, survey)
+        elif any(result.status in SUSPICIOUS_STATUSES for result in await survey()):
+            await trio.sleep(REFUSAL_PAUSE)
 
     async def _survey(self, name: Reference) -> list[ProbeResult]:
         probes = self._probes
@@ -139,6 +134,7 @@ class Surveyor:
         return [result]
 
 
-def _is_refusal(result: ProbeResult) -> bool:
-    """Some registries hide a private repository behind a 404, which a firewall counts too."""
-    return result.outcome in {ProbeOutcome.DENIED, ProbeOutcome.NOT_FOUND, ProbeOutcome.THROTTLED}
+def _project_of(name: Reference) -> str:
+    """Return the registry, with the first part of the repository's name if that name has several."""
+    first, has_more, _ = name.repository.partition("/")
+    return f"{name.registry}/{first}" if has_more else name.registry

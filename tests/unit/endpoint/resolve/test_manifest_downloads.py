@@ -6,11 +6,11 @@ import pytest
 import trio
 
 from fakes.lone_resolver import ROOT
-from spegel_gossip.endpoint.docker_hub import DockerHub, PullRoute
 from spegel_gossip.endpoint.manifest_downloads import (
     ATTEMPT_MEMORY,
     MAX_DOWNLOAD_REDIRECTS,
     ManifestDownloads,
+    PullRoute,
 )
 from spegel_gossip.endpoint.resolve.outages.evidence import RUN_LENGTH
 from spegel_gossip.interfaces.content import BlobAdded
@@ -52,9 +52,7 @@ class DownloadingNode(ScriptedNode):
         self.result = head
         self.downloads = repeat(download)
         self.can_redirect = can_redirect
-        self.manifest_downloads = ManifestDownloads(
-            self.resolver, DockerHub(self.resolver, self._endpoints_of), lambda _digest: None
-        )
+        self.manifest_downloads = ManifestDownloads(self.resolver, self._endpoints_of, lambda _digest: None)
         self.hold(APP)
 
     async def download(self, connection, requests=1):
@@ -70,7 +68,7 @@ class DownloadingNode(ScriptedNode):
         return "registry"
 
     async def pull(self, requests=1, connection=None):
-        self.manifest_downloads.name_requested(APP, PullRoute(REGISTRY, Connection()))
+        self.manifest_downloads.name_requested(APP)
         await self.is_resolved_by_cluster(APP)
         return await self.download(connection or Connection(), requests)
 
