@@ -19,6 +19,9 @@ disable_created_metrics()  # type: ignore[no-untyped-call]
 BUILD_INFO = Gauge("spegel_gossip_build_info", "Always 1, labelled with the running version.", ["version"])
 BUILD_INFO.labels(__version__).set(1)
 
+MAX_REGISTRIES_NAMED = 10
+"""Maximum number of registries with their own time series. At the limit, the last by name are left out."""
+
 _VALUES = {Level.OK: 0, Level.WARN: 1, Level.FAIL: 2}
 
 
@@ -29,10 +32,13 @@ def render_metrics(accept: str) -> tuple[bytes, str]:
 
 
 class FindingsCollector(Collector):
-    """Exports the most severe result of each health check as a Prometheus gauge."""
+    """Exports the most severe result of each health check, and the registries that are down."""
 
-    def __init__(self, read: Callable[[], Sequence[Finding]]) -> None:
+    def __init__(
+        self, read: Callable[[], Sequence[Finding]], registries_down: Callable[[], Sequence[str]] = tuple
+    ) -> None:
         self._read = read
+        self._registries_down = registries_down
 
     def describe(self) -> list[Metric]:
         """Return nothing, so that registration does not call `collect` before the node runs."""
@@ -50,11 +56,21 @@ class FindingsCollector(Collector):
         for check, value in worst.items():
             family.add_metric([check], value)
         yield family
+        down = GaugeMetricFamily(
+            "spegel_gossip_registry_down",
+            "1 for each registry that this mirror has found to be down. At most ten are listed.",
+            labels=["registry"],
+        )
+        for registry in sorted(set(self._registries_down()))[:MAX_REGISTRIES_NAMED]:
+            down.add_metric([registry], 1)
+        yield down
 
 
-async def export_findings(read: Callable[[], Sequence[Finding]]) -> None:
+async def export_findings(
+    read: Callable[[], Sequence[Finding]], registries_down: Callable[[], Sequence[str]]
+) -> None:
     """Export the health check results as Prometheus metrics until cancelled."""
-    collector = FindingsCollector(read)
+    collector = FindingsCollector(read, registries_down)
     REGISTRY.register(collector)
     try:
         await trio.sleep_forever()
