@@ -8,12 +8,21 @@ from typing import NamedTuple
 
 from prometheus_client import Counter, Histogram
 
+from spegel_gossip.endpoint.responses import ResponseOutcome
 from spegel_gossip.interfaces.content import ContentNotFoundError, ContentStoreError
+from spegel_gossip.net.splice.delivery import EndReason
+from spegel_gossip.probes.results import ProbeOutcome
+from spegel_gossip.util.series import start_at_zero
+
+_CONTENT_KINDS = ("blob", "manifest")
 
 REQUESTS = Counter(
     "spegel_gossip_registry_requests",
     "Requests from containerd to the mirror.",
     ["kind", "method", "outcome"],
+)
+start_at_zero(
+    REQUESTS, kind=_CONTENT_KINDS, method=("GET", "HEAD"), outcome=(one.value for one in ResponseOutcome)
 )
 
 FIRST_BYTE_SECONDS = Histogram(
@@ -23,16 +32,15 @@ FIRST_BYTE_SECONDS = Histogram(
     # A local manifest takes 0.5 ms, and a request times out after 20 s.
     buckets=(0.0005, 0.001, 0.002, 0.004, 0.008, 0.015, 0.03, 0.06, 0.125, 0.25, 0.5, 1, 2, 5, 10, 20),
 )
+# Each combination costs 19 series, so only those of an ordinary pull are created.
+start_at_zero(FIRST_BYTE_SECONDS, kind=_CONTENT_KINDS, outcome=("peer", "miss"))
 
 SENT_BYTES = Counter(
     "spegel_gossip_registry_sent_bytes",
     "Blob and manifest bytes sent to containerd. `outcome` is their source, such as `local` or `peer`.",
     ["kind", "outcome"],
 )
-
-# Export zeros from the start, or increase() misses the bytes sent before the first scrape.
-for _kind in ("blob", "manifest"):
-    SENT_BYTES.labels(_kind, "peer")
+start_at_zero(SENT_BYTES, kind=_CONTENT_KINDS, outcome=("local", "peer"))
 
 DELIVERIES = Counter(
     "spegel_gossip_registry_blob_deliveries",
@@ -40,6 +48,7 @@ DELIVERIES = Counter(
     "as it does when a pull is cancelled.",
     ["ending"],
 )
+start_at_zero(DELIVERIES, ending=(one.value for one in EndReason))
 
 MANIFEST_DOWNLOADS = Counter(
     "spegel_gossip_registry_renewals",
@@ -48,26 +57,28 @@ MANIFEST_DOWNLOADS = Counter(
     "that the registry refused, or that failed without cover, is not counted.",
     ["outcome"],
 )
+start_at_zero(MANIFEST_DOWNLOADS, outcome=("stored", "failed"))
 
 TAGS_REFUSED = Counter(
     "spegel_gossip_registry_tags_refused",
     "Times that the setting `--tag-policy` forbade the mirror to resolve a tag without the registry.",
     ["policy"],
 )
+start_at_zero(TAGS_REFUSED, policy=("never", "fresh"))
 
 FALLBACKS = Counter(
     "spegel_gossip_registry_fallbacks",
     "Image names that were resolved to a digest by the cluster rather than by the registry, by reason.",
     ["reason"],
 )
-for _reason in ("outage", "rate_limit", "import", "policy"):
-    FALLBACKS.labels(_reason)
+start_at_zero(FALLBACKS, reason=("outage", "rate_limit", "import", "policy"))
 
 PROBES = Counter(
     "spegel_gossip_registry_probes",
     "Requests sent to check whether an upstream registry is up, by outcome.",
     ["outcome"],
 )
+start_at_zero(PROBES, outcome=(one.name.lower() for one in ProbeOutcome))
 
 TEST_PULLS = Counter(
     "spegel_gossip_registry_test_pulls",
@@ -99,10 +110,10 @@ def count_store_failure(failure: ContentStoreError) -> None:
 
 
 def requests_by_outcome() -> dict[str, int]:
-    """Return the number of requests since the process started, by outcome."""
+    """Return the number of requests since the process started, for each outcome that has occurred."""
     tally: Tally[str] = Tally()
     for sample in (sample for family in REQUESTS.collect() for sample in family.samples):
-        if sample.name.endswith("_total"):
+        if sample.name.endswith("_total") and sample.value:
             tally[sample.labels["outcome"]] += int(sample.value)
     return dict(tally)
 

@@ -7,12 +7,18 @@ from __future__ import annotations
 
 from prometheus_client import Counter, Gauge, Histogram
 
+from spegel_gossip.net.splice.delivery import EndReason
+from spegel_gossip.swarm.transitions import Reason
+from spegel_gossip.transfer.requests import StopReason
+from spegel_gossip.util.series import start_at_zero
+
 BYTES = Counter(
     "spegel_gossip_transfer_bytes",
     "Bytes of blobs and manifests exchanged with peers. For sent bytes, `source` is how the mirror read "
     "them, such as `file` or `partial` (an unfinished download).",
     ["direction", "source"],
 )
+start_at_zero(BYTES, direction=("sent",), source=("file", "read", "partial"))
 
 ARRIVED_BYTES = Counter(
     "spegel_gossip_transfer_arrived_bytes",
@@ -20,10 +26,7 @@ ARRIVED_BYTES = Counter(
     "peer's unfinished download (`partial`).",
     ["origin"],
 )
-
-# Create the series now, or Prometheus would miss a new node's first image.
-for _origin in ("upstream", "complete", "partial"):
-    ARRIVED_BYTES.labels(_origin)
+start_at_zero(ARRIVED_BYTES, origin=("upstream", "complete", "partial"))
 
 ZONE_BYTES = Counter(
     "spegel_gossip_transfer_zone_bytes",
@@ -36,6 +39,7 @@ IN_FLIGHT = Gauge(
     "Blobs that are being sent to or received from other nodes now.",
     ["direction"],
 )
+start_at_zero(IN_FLIGHT, direction=("sent", "received"))
 
 FIRST_BYTE_SECONDS = Histogram(
     "spegel_gossip_transfer_first_byte_seconds",
@@ -49,6 +53,7 @@ SOURCE_SWITCHES = Counter(
     "Times that this node gave up downloading a blob from a peer, by reason.",
     ["reason"],
 )
+start_at_zero(SOURCE_SWITCHES, reason=(one.value for one in StopReason))
 
 MISSES = Counter(
     "spegel_gossip_directory_misses",
@@ -60,6 +65,9 @@ UPLOADS = Counter(
     "spegel_gossip_transfer_uploads",
     "Blob and manifest requests from peers, by outcome.",
     ["outcome"],
+)
+start_at_zero(
+    UPLOADS, outcome=("head", "miss", "busy", "refused", "unavailable", *(one.value for one in EndReason))
 )
 
 # Kept because dashboards made for the first release may use this metric (docs/reference/compatibility.md).
@@ -84,6 +92,7 @@ FETCHES = Counter(
     "peer's complete copy), `attach` (a peer's unfinished download) or `silent` (no response).",
     ["verdict"],
 )
+start_at_zero(FETCHES, verdict=("wait", "lease", "read", "attach", "silent"))
 
 LEASES = Counter(
     "spegel_gossip_lookup_leases",
@@ -91,6 +100,7 @@ LEASES = Counter(
     "peer (`attached`).",
     ["what"],
 )
+start_at_zero(LEASES, what=("granted", "attached", "stood_in", "bypassed", "lost_ended", "lost_silent"))
 
 LEASES_HELD = Gauge(
     "spegel_gossip_lookup_leases_held",
@@ -108,6 +118,7 @@ PULL_TRANSITIONS = Counter(
     "`stalled` (the peers stopped sending) and `trial_won` (the registry proved faster).",
     ["reason"],
 )
+start_at_zero(PULL_TRANSITIONS, reason=Reason)
 
 YIELDS = Counter(
     "spegel_gossip_transfer_yields",

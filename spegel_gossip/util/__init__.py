@@ -30,6 +30,7 @@ Reporting:
 
 findings     the results of health checks
 health       the node's readiness
+series       starts a labelled metric at zero
 systemd      tells systemd that the node is ready
 log_queue    a standard error stream that never blocks
 

@@ -26,6 +26,7 @@ from spegel_gossip.ledger.downloads import REGISTRY
 from spegel_gossip.ledger.pulls import LedgerListener, MainSource, PullRecord
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.util.findings import format_bytes, format_count
+from spegel_gossip.util.series import start_at_zero
 
 SIZE_CLASSES: Final = {"0-10MB": 10**7, "10MB-100MB": 10**8, "100MB-1GB": 10**9, "1GB+": math.inf}
 """Each class of pulls, with the number of new bytes at which the next begins."""
@@ -54,12 +55,14 @@ PULL_SECONDS = Histogram(
     ["source", "size"],
     buckets=(0.25, 0.5, 1, 2.5, 5, 10, 20, 45, 90, 180, 600),
 )
+start_at_zero(PULL_SECONDS, source=MainSource, size=SIZE_CLASSES)
 PULL_BYTES = Counter(
     "spegel_gossip_pull_bytes",
     "Bytes downloaded by the pulls that the histogram `pull_duration_seconds` measures. Divide by that "
     "histogram's sum to get the download rate.",
     ["source", "size"],
 )
+start_at_zero(PULL_BYTES, source=MainSource, size=SIZE_CLASSES)
 TIME_RATIO = Gauge(
     "spegel_gossip_peer_pull_time_ratio",
     "Duration of the cluster's pulls from peers in the last 6 hours, divided by the duration of pulls of the "
@@ -67,12 +70,6 @@ TIME_RATIO = Gauge(
     "first in order of name.",
     ["size"],
 )
-
-# Create the series now, or Prometheus would miss the first pull of each.
-for _source in MainSource:
-    for _size in SIZE_CLASSES:
-        PULL_SECONDS.labels(_source, _size)
-        PULL_BYTES.labels(_source, _size)
 
 
 class PullTimes(LedgerListener):

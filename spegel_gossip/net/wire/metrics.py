@@ -6,6 +6,8 @@ import structlog
 import trio
 from prometheus_client import Counter, Gauge
 
+from spegel_gossip.util.series import start_at_zero
+
 DATAGRAMS = Counter(
     "spegel_gossip_wire_datagrams",
     "UDP datagrams sent to peers or accepted from them.",
@@ -20,6 +22,24 @@ DROPPED = Counter(
     "spegel_gossip_wire_datagrams_dropped",
     "Received datagrams that were dropped, by reason. The reason 'internal' indicates a bug.",
     ["reason"],
+)
+start_at_zero(
+    DROPPED,
+    reason=(
+        "body",
+        "cluster",
+        "garbage",
+        "internal",
+        "key",
+        "kind",
+        "replay",
+        "sealed",
+        "socket",
+        "source",
+        "target",
+        "unsealed",
+        "version",
+    ),
 )
 UNSENT = Counter(
     "spegel_gossip_wire_datagrams_unsent",

@@ -31,6 +31,7 @@ from spegel_gossip.util.findings import Check, Finding, format_names
 from spegel_gossip.util.node_files import locate, node_root
 from spegel_gossip.util.paths import exists
 from spegel_gossip.util.resources import run_in_thread
+from spegel_gossip.util.series import start_at_zero
 from spegel_gossip.util.wakeups import sleep_until_beat
 
 CHANGES = Counter(
@@ -38,6 +39,7 @@ CHANGES = Counter(
     "hosts.toml files that the running mirror changed: `written` or `removed`.",
     ["change"],
 )
+start_at_zero(CHANGES, change=("written", "removed"))
 FAILURES = Counter(
     "spegel_gossip_hosts_failures",
     "Failed attempts to update hosts.toml.",

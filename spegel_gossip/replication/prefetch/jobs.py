@@ -34,12 +34,14 @@ from spegel_gossip.replication.prefetch.messages import (
     PullStatus,
 )
 from spegel_gossip.replication.prefetch.private import PrivateImages
+from spegel_gossip.util.series import start_at_zero
 
 PULLS = Counter(
     "spegel_gossip_prefetch_pulls",
     "Pulls that the command `spegel-gossip prefetch` started on this node.",
     ["outcome"],
 )
+start_at_zero(PULLS, outcome=(problem.name.lower() if problem else "done" for problem in PullProblem))
 
 log = structlog.get_logger(__name__)
 

@@ -16,6 +16,7 @@ from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.replication.spares.offer import Reply, decode_offer_untrusted
 from spegel_gossip.replication.spares.room import Room
+from spegel_gossip.util.series import start_at_zero
 
 log = structlog.get_logger(__name__)
 
@@ -24,6 +25,7 @@ COPIES = Counter(
     "Attempts to store a spare copy on this node.",
     ["outcome"],
 )
+start_at_zero(COPIES, outcome=("stored", "failed"))
 
 OFFER_LIFETIME: Final = 30.0
 """Seconds after which a queued request to copy an image is dropped, unless the sender repeats it."""

@@ -20,6 +20,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.replication.spares.placement import REMOVAL_BACKOFFS, removal_backoff
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.findings import Check, Finding, format_names
+from spegel_gossip.util.series import start_at_zero
 
 log = structlog.get_logger(__name__)
 
@@ -28,6 +29,7 @@ DROPPED = Counter(
     "Spare copies and warm images that this node deleted, by reason.",
     ["reason"],
 )
+start_at_zero(DROPPED, reason=("disk_space", "expired", "not_wanted", "pulled", "superseded", "surplus"))
 
 REMOVAL_BACKOFF: Final = REMOVAL_BACKOFFS[0]
 """Seconds for which this node declines to store an image that the mirror or the kubelet has evicted."""

@@ -39,6 +39,7 @@ from spegel_gossip.replication.warming.succession import ImageRelease, choose_su
 from spegel_gossip.util.backoff import backoff
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.findings import Check, Finding, format_names
+from spegel_gossip.util.series import start_at_zero
 from spegel_gossip.util.wakeups import next_beat
 
 log = structlog.get_logger(__name__)
@@ -52,6 +53,7 @@ WARMING = Gauge(
 WARMINGS = Counter(
     "spegel_gossip_warmings", "Attempts to download and unpack an image ahead of its pull.", ["outcome"]
 )
+start_at_zero(WARMINGS, outcome=("stored", "abandoned", "failed"))
 WARM_PULLS = Counter("spegel_gossip_warm_pulls", "Pulls of an image that the mirror had unpacked in advance.")
 
 WARMING_INTERVAL: Final = 1.0

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from prometheus_client import Counter, Gauge, Histogram
 
+from spegel_gossip.util.series import start_at_zero
+
 LOOKUPS = Counter(
     "spegel_gossip_lookups",
     "Lookups of which nodes have a digest or tag.",
@@ -65,3 +67,4 @@ BATCHES = Counter(
     "Directory messages sent to peers over TCP instead of UDP, by outcome.",
     ["outcome"],
 )
+start_at_zero(BATCHES, outcome=("answered", "refused", "failed"))
