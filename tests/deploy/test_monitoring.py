@@ -184,19 +184,63 @@ def promtool_test(rule: dict[str, Any], installations: list[dict[str, str]]) -> 
     ids=["unlabelled", "clusters", "namespaces"],
 )
 def test_each_alert_fires_only_for_the_affected_node(promtool, tmp_path, installations):
+    check_alerts(promtool, tmp_path, [promtool_test(rule, installations) for rule in rules()])
+
+
+def check_alerts(promtool, directory, tests, *, every="10m"):
     # Remove the annotations, which promtool would otherwise compare too.
     bare = [{key: value for key, value in rule.items() if key != "annotations"} for rule in rules()]
-    (tmp_path / "rules.yaml").write_text(yaml.safe_dump({"groups": [{"name": "all", "rules": bare}]}))
-    tests = {
-        "rule_files": ["rules.yaml"],
-        "evaluation_interval": "10m",
-        "tests": [promtool_test(rule, installations) for rule in bare],
-    }
-    (tmp_path / "tests.yaml").write_text(yaml.safe_dump(tests))
+    (directory / "rules.yaml").write_text(yaml.safe_dump({"groups": [{"name": "all", "rules": bare}]}))
+    file = {"rule_files": ["rules.yaml"], "evaluation_interval": every, "tests": tests}
+    (directory / "tests.yaml").write_text(yaml.safe_dump(file))
 
-    done = promtool("test", "rules", str(tmp_path / "tests.yaml"))
+    done = promtool("test", "rules", str(directory / "tests.yaml"))
 
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+def after_an_hour(alert, given, expected):
+    alerts = [{"exp_labels": labels} for labels in expected]
+    return {
+        "interval": "1m",
+        "input_series": [series(*item) for item in given],
+        "alert_rule_test": [{"alertname": alert, "eval_time": "1h", "exp_alerts": alerts}],
+    }
+
+
+STOPPED = ("spegel_gossip_build_info", "1x30 stale", A)
+WARNING = {"severity": "warning"}
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        ([STOPPED, *BYSTANDERS], [WARNING | {"job": "spegel-gossip"}]),
+        ([STOPPED, ("up", "1x30 0x30", A)], [WARNING | {"job": "spegel-gossip"} | A]),
+        ([STOPPED, ("spegel_gossip_build_info", "1x60", B)], []),
+        ([("up", "1x60", {"job": "kubelet"})], [WARNING]),
+        ([("spegel_gossip_build_info", "1x60", {"job": "pods"})], []),
+    ],
+    ids=["all vanished", "target remains", "one node removed", "never scraped", "other job name"],
+)
+def test_an_alert_fires_once_if_no_mirror_reports(promtool, tmp_path, given, expected):
+    check_alerts(promtool, tmp_path, [after_an_hour("SpegelGossipDown", given, expected)], every="1m")
+
+
+@pytest.mark.parametrize(
+    ("started_at", "expected"),
+    [(2970, [{"severity": "info", "job": "spegel-gossip"}]), (0, [])],
+    ids=["new node", "old node"],
+)
+def test_fallbacks_before_the_first_scrape_count_only_on_a_new_node(promtool, tmp_path, started_at, expected):
+    given = [
+        ("spegel_gossip_registry_fallbacks_total", "_x50 3x10", A | {"reason": "outage"}),
+        ("process_start_time_seconds", f"_x50 {started_at}x10", A),
+    ]
+
+    check_alerts(
+        promtool, tmp_path, [after_an_hour("SpegelGossipRegistryFallback", given, expected)], every="1m"
+    )
 
 
 def test_each_alert_has_a_runbook_and_each_check_a_section() -> None:

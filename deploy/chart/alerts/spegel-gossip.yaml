@@ -5,15 +5,25 @@ groups:
   - name: spegel-gossip
     rules:
       - alert: SpegelGossipDown
-        expr: up{job=~".*spegel-gossip.*"} == 0
+        # A target that has vanished has no `up`. The second part finds an installation whose targets have all vanished, and
+        # the third finds a Prometheus that scrapes no mirror.
+        expr: >-
+          up{job=~".*spegel-gossip.*"} == 0
+          or (
+            group by (cluster, namespace, job) (last_over_time(spegel_gossip_build_info[6h]))
+              unless on (cluster, namespace, job) (spegel_gossip_build_info or up{job=~".*spegel-gossip.*"})
+          )
+          or (absent_over_time(spegel_gossip_build_info[6h]) unless on () up{job=~".*spegel-gossip.*"})
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: "The mirror on {{ $labels.node }} is down."
+          summary: >-
+            {{ if $labels.instance }}The mirror on {{ $labels.node }} is down.{{ else }}Prometheus finds no mirror to scrape.{{ end }}
           description: >-
-            The node pulls directly from registries, and peers cannot fetch its images. Check the pod's log and run `spegel-gossip
-            status` on the node.
+            {{ if $labels.instance }}The node pulls directly from registries, and peers cannot fetch its images. Check the pod's log
+            and run `spegel-gossip status` on the node.{{ else }}The other alerts cannot fire. Check that the DaemonSet has pods, and
+            that Prometheus selects the ServiceMonitor.{{ end }}
           runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#node
       - alert: SpegelGossipSplit
         expr: >-
@@ -209,7 +219,12 @@ groups:
             The protocol tolerates skew, but tag records are compared by age. Synchronize the clocks with NTP.
           runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#clock
       - alert: SpegelGossipRegistryFallback
-        expr: sum by (cluster, namespace, job) (increase(spegel_gossip_registry_fallbacks_total{reason="outage"}[15m])) > 0
+        # A new node may resolve all its images before its first scrape, which increase() does not count.
+        expr: >-
+          sum by (cluster, namespace, job) (
+            spegel_gossip_registry_fallbacks_total{reason="outage"} and ignoring (reason) time() - process_start_time_seconds < 900
+            or increase(spegel_gossip_registry_fallbacks_total{reason="outage"}[15m])
+          ) > 0
         for: 5m
         labels:
           severity: info
