@@ -1,16 +1,13 @@
-"""A real Prometheus on loopback, and the dashboard's queries as Grafana would send them to it."""
+"""A real Prometheus on loopback."""
 
 import json
-import re
 import urllib.error
 import urllib.request
 from contextlib import contextmanager, suppress
-from string import Template
 from urllib.parse import urlencode
 
 import yaml
 
-from deploy.rendered import DASHBOARD
 from lab.ports import free_port
 from lab.process import Process, wait_until
 
@@ -38,28 +35,6 @@ class Prometheus:
         found = self.get("query", {"query": expression, "time": at})["result"]
         return sorted(float(one["value"][1]) for one in found)
 
-    def panels(self, at="", **chosen):
-        """Return each panel's values. A variable that is not chosen is "All", or has its first option."""
-        dashboard = json.loads(DASHBOARD.read_text())
-        variables = {"__rate_interval": "5m", "__range": "1h"}
-        for variable in dashboard["templating"]["list"]:
-            if variable["type"] == "query":
-                query = Template(variable["query"]["query"]).substitute(variables)
-                series, label = re.fullmatch(r"label_values\((.+), (\w+)\)", query).groups()
-                options = self.get(f"label/{label}/values", {"match[]": series}) or [""]
-                every = variable.get("allValue", "|".join(options))
-                variables[variable["name"]] = chosen.get(
-                    variable["name"], every if variable["includeAll"] else options[0]
-                )
-        return {
-            panel["title"]: [
-                round(value, 3)
-                for target in panel["targets"]
-                for value in self.values(Template(target["expr"]).substitute(variables), at)
-            ]
-            for panel in dashboard["panels"]
-        }
-
 
 @contextmanager
 def running_prometheus(directory, config):
@@ -77,3 +52,13 @@ def running_prometheus(directory, config):
         yield server
     finally:
         process.kill()
+
+
+@contextmanager
+def prometheus_with(lines, promtool, directory):
+    """Run Prometheus with the samples of some OpenMetrics lines."""
+    (directory / "samples").write_text("".join([*lines, "# EOF\n"]))
+    done = promtool("tsdb", "create-blocks-from", "openmetrics", f"{directory}/samples", f"{directory}/data")
+    assert done.returncode == 0, done.stderr
+    with running_prometheus(directory, {}) as server:
+        yield server

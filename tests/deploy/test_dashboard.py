@@ -1,13 +1,14 @@
-"""Every panel's values in a real Prometheus, which also holds foreign targets and another cluster."""
+"""Every panel's values in a real Prometheus, which also holds foreign targets and another cluster.
 
-import json
+The samples are a minute apart, as the chart scrapes them, and the data source has Grafana's default interval.
+"""
 
 import pytest
 
-from deploy.prometheus import running_prometheus
-from deploy.rendered import DASHBOARD
+from deploy.grafana import Grafana, panels, top_level
+from deploy.prometheus import prometheus_with
 
-END = 7000
+END = 6960
 """The time of the queries. The samples begin at 0."""
 
 
@@ -24,6 +25,8 @@ MIRROR = {
     ("check", 'check="members",'): 1,
     ("check", 'check="clock",'): 2,
     ("check", 'check="node",'): 0,
+    ("registry_down", 'registry="docker.io",'): 1,
+    ("peer_pull_time_ratio", 'size="1GB+",'): 0.5,
     ("hosts_blocked", ""): 2,
     ("transfer_in_flight", 'direction="in",'): 4,
     ("swim_local_health", ""): 5,
@@ -47,13 +50,16 @@ MIRROR = {
     ("pull_duration_seconds_sum", PULLS): 4,
     **histogram("pull_duration_seconds", PULLS),
     **histogram("registry_first_byte_seconds"),
+    ("loop_lateness_seconds_sum", ""): 4,
     **histogram("loop_lateness_seconds"),
 }
 """Each mirror's series, with a gauge's value or a counter's increase per second."""
 
 EXPECTED = {
+    "Health": [3],
     "Nodes": [3],
-    "Smallest membership view": [3],
+    "Registries down": [1],
+    "Pull time from peers": [0.5],
     "Mirror hit ratio": [0.75],
     "Registry traffic saved": [3 * 110 * 3600],
     "Cross-zone traffic": [3 * 5 * 3600],
@@ -61,14 +67,16 @@ EXPECTED = {
     "Pull duration by main source and size": [4],
     "Pull rate by main source and size": [25],
     "Canary: pull duration with and without the mirror": [3, 30],
-    "Checks by node (1 = warning, 2 = failure; run `spegel-gossip doctor` for the remedy)": [2, 2, 2],
+    "Problems now (the worst ten)": [2, 2, 2],
+    "Nodes by problem": [3, 3],
+    "Nodes that find a registry down": [3],
     "containerd requests by outcome": [3, 6, 9, 12],
     "Bytes served to containerd": [21],
     "Time to first byte": [4, 5.96],
     "Lookups": [27],
     "Active transfers": [12],
     "Mid-transfer failovers": [33],
-    "Members": [1, 3],
+    "Members": [1, 3, 3, 3],
     "Local health by node (0 is healthy)": [5, 5, 5],
     "Directory records": [18],
     "Datagrams dropped": [36],
@@ -94,7 +102,7 @@ def samples(cluster, *, mirrors, job, offset=0):
         target += f',cluster="{cluster}"' if cluster else ""
         for (name, labels), value in (process | series).items():
             is_counter = name.endswith(("_total", "_sum", "_count", "_bucket"))
-            for at in range(0, END + 1, 100):
+            for at in range(0, END + 1, 60):
                 yield f"{name}{{{labels}{target}}} {(value + offset) * (at if is_counter else 1)} {at}\n"
 
 
@@ -104,18 +112,22 @@ def test_each_panel_shows_only_the_mirrors_of_one_cluster(promtool, tmp_path, cl
     lines = list(samples(cluster, mirrors=3, job=job))
     if cluster:
         lines += samples("west", mirrors=5, job=job, offset=1)
-    (tmp_path / "samples").write_text("".join([*lines, "# EOF\n"]))
-    done = promtool("tsdb", "create-blocks-from", "openmetrics", f"{tmp_path}/samples", f"{tmp_path}/data")
-    assert done.returncode == 0, done.stderr
 
-    with running_prometheus(tmp_path, {}) as prometheus:
-        assert prometheus.panels(END) == EXPECTED
+    with prometheus_with(lines, promtool, tmp_path) as prometheus:
+        grafana = Grafana(prometheus, END)
+        assert {panel["title"]: grafana.latest(panel["title"]) for panel in panels()} == EXPECTED
         if cluster:
-            other = prometheus.panels(END, cluster="west")
-            assert (other["Nodes"], other["Smallest membership view"]) == ([5], [4])
+            other = Grafana(prometheus, END, cluster="west")
+            assert (other.latest("Nodes"), other.latest("Members")) == ([5], [2, 4, 4, 5])
 
 
-def test_each_panel_has_an_id_of_its_own():
-    panels = json.loads(DASHBOARD.read_text())["panels"]
+def test_each_panel_and_row_has_an_id_of_its_own():
+    everything = [*panels(), *(one for one in top_level() if one["type"] == "row")]
 
-    assert len({panel["id"] for panel in panels}) == len(panels)
+    assert len({one["id"] for one in everything}) == len(everything)
+
+
+def test_the_panels_about_internals_are_in_collapsed_rows():
+    hidden = {panel["title"] for row in top_level() if row.get("collapsed") for panel in row["panels"]}
+
+    assert hidden >= {"Lookups", "Directory records", "Datagrams dropped", "Event loop lag, p99"}

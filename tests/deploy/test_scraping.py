@@ -5,6 +5,7 @@ from contextlib import ExitStack
 import pytest
 import yaml
 
+from deploy.grafana import Grafana
 from deploy.prometheus import running_prometheus
 from kube.documents import code_block
 from lab.node import PROGRAM
@@ -107,6 +108,5 @@ def test_two_healthy_clusters_are_scraped_and_raise_no_warning(monitoring, targe
 
         assert [rule["name"] for rule in warnings if prometheus.values(rule["query"], *times)] == []
         for cluster, count in (("east", 2), ("west", 1)):
-            panels = prometheus.panels(*times, cluster=cluster)
-            assert panels["Nodes"] == panels["Smallest membership view"] == [count]
-            assert len(panels["Memory by node"]) == count
+            grafana = Grafana(prometheus, *times, cluster=cluster)
+            assert grafana.tile("Nodes") == (count, "text")
