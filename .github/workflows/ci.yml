@@ -1,7 +1,7 @@
 # Runs scripts/test ci, and scripts/test all once a week. Only the weekly run tries the newest release of every Python
 # package, in its step newest-packages.
 #
-# This file has not run on GitHub yet (docs/support.md).
+# No test runs this file on GitHub (docs/support.md).
 name: ci
 on:
   push:
@@ -18,7 +18,9 @@ jobs:
     outputs:
       commands: ${{ steps.list.outputs.commands }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
       - id: list
         run: |
           if [ "$GITHUB_EVENT_NAME" = schedule ]; then
@@ -42,12 +44,15 @@ jobs:
         - /mnt:/tmp # the runner's own disk: overlayfs cannot be stacked on the container's
     steps:
       - run: chmod 1777 /tmp # apt drops its privileges, and fails unless /tmp is world-writable
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
+          persist-credentials: false
           fetch-depth: 0 # the upgrade tests run the previous release
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE" # the runner's user owns it
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - run: sh ${{ matrix.command }}
+      - run: sh -c "sh $COMMAND"
+        env:
+          COMMAND: ${{ matrix.command }}
