@@ -8,3 +8,7 @@ kubeVersion: ">=1.26.0-0"
 home: https://github.com/spegel-gossip/spegel-gossip
 sources: [https://github.com/spegel-gossip/spegel-gossip]
 keywords: [registry, mirror, p2p, containerd]
+annotations:
+  # scripts/make release sets these, and the chart's notes read them.
+  spegel-gossip/downloads: ""
+  spegel-gossip/unpublished-image: ""

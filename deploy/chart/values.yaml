@@ -1,10 +1,12 @@
 # Values that also exist in Spegel's chart have the same name and meaning. spegel-values.yaml covers the others.
 # Where this file has null, the program's default applies (docs/reference/settings.md). An empty section keeps its
 # defaults.
+# Paths that begin with docs/ are in the project's repository.
 
 image:
   # -- The repository of the mirror's image. The default repository has no image yet, so you must build your
   # own (docs/install/image.md).
+  # @default -- a placeholder
   repository: ghcr.io/spegel-gossip/spegel-gossip
   # -- The pull policy of the mirror's own image.
   pullPolicy: IfNotPresent

@@ -1,5 +1,5 @@
-# Rendered from deploy/chart by scripts/make manifests. Replace the image with your own (docs/install/helm.md#without-helm),
-# and create the Secret first:
+# Rendered from deploy/chart by scripts/make manifests. Unless this file comes from a published release, replace the
+# image with your own (docs/install/helm.md#without-helm). Create the Secret first:
 #   kubectl create namespace spegel-gossip
 #   kubectl -n spegel-gossip create secret generic spegel-gossip-key --from-literal=key="$(openssl rand -base64 32)"
 ---

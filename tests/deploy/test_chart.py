@@ -423,9 +423,11 @@ def test_chart_defaults_match_program_defaults(render: Render) -> None:
 
 
 def test_an_image_may_be_named_by_digest(render: Render) -> None:
+    repository = yaml.safe_load((CHART / "values.yaml").read_text())["image"]["repository"]
+
     for spec in pod_specs(render("--set", f"image.digest={DIGEST}")):
         for container in spec["containers"]:
-            assert container["image"] == f"ghcr.io/spegel-gossip/spegel-gossip@{DIGEST}"
+            assert container["image"] == f"{repository}@{DIGEST}"
 
 
 def test_no_key_is_generated_without_cluster_access(render: Render) -> None:

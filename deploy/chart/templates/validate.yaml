@@ -6,7 +6,7 @@
 {{- end }}
 {{- $problems := list }}
 {{- if regexMatch "(^|/)(spegel-org|xenitab)/spegel$" .Values.image.repository }}
-{{- $problems = append $problems "image.repository: this is Spegel's image. Remove the section image, or name the image that scripts/image builds." }}
+{{- $problems = append $problems "image.repository: this is Spegel's image. Remove the section image, or name an image of spegel-gossip (docs/install/image.md)." }}
 {{- end }}
 {{- $spegelValues := .Files.Get "spegel-values.yaml" | fromYaml }}
 {{- range $path, $advice := $spegelValues }}

@@ -13,8 +13,8 @@ render() {
     file=$1
     shift
     {
-        echo "# Rendered from deploy/chart by scripts/make manifests. Replace the image with your own (docs/install/helm.md#without-helm),"
-        echo "# and create the Secret first:"
+        echo "# Rendered from deploy/chart by scripts/make manifests. Unless this file comes from a published release, replace the"
+        echo "# image with your own (docs/install/helm.md#without-helm). Create the Secret first:"
         echo "#   kubectl create namespace spegel-gossip"
         echo "#   kubectl -n spegel-gossip create secret generic spegel-gossip-key --from-literal=key=\"\$(openssl rand -base64 32)\""
         "$helm" template spegel-gossip deploy/chart --namespace spegel-gossip --no-hooks \
