@@ -4,6 +4,9 @@ To add a cause, add a row. The first row that matches explains the error, so a s
 general one. A row sees only the parts of an error, so no name or URL can match it. The codes are a public
 interface, and the mirror uses the same code for the same cause.
 
+containerd's socket, the proxy and the node each have a row that takes all of their remaining errors and
+quotes them. So only a server's error reaches the rows about TLS, the network and responses.
+
 Reasons and remedies are templates, with these values:
 
 `image`, `node`, `registry`  the image, the pod's node and the image's registry
@@ -28,7 +31,7 @@ from http import HTTPStatus
 from typing import Final
 
 from kubectl_spegel_gossip.output import PROGRAM
-from kubectl_spegel_gossip.pull_error import Phase, PullError
+from kubectl_spegel_gossip.pull_error import Party, Phase, PullError
 
 # A message often has the repository's name, so these patterns avoid matching a part of a name.
 POLICY_WORDS: Final = (
@@ -41,9 +44,10 @@ BACKEND_WORDS: Final = (
 
 NEXT_ATTEMPT: Final = "wait for the kubelet's next attempt, which comes within 5 minutes"
 
-_MAY_BE_HIDDEN: Final = "some registries also hide private images in this way ({login}: {fix_login})"
+_IF_IT_EXISTS: Final = "if it exists, check any proxy cache, and whether it needs imagePullSecrets ({login})"
+_IF_PROXIED: Final = "if {node} needs a proxy, check HTTPS_PROXY in containerd's environment"
+_NOT_TLS: Final = r"server gave HTTP response to HTTPS client|does not look like a TLS handshake"
 _SERVER_ERRORS: Final = range(500, 600)
-_STATUS_PHRASES: Final = "|".join(re.escape(status.phrase) for status in HTTPStatus)
 
 
 @dataclass(frozen=True)
@@ -57,18 +61,22 @@ class Sign:
     says: str = ""
     """A pattern for the server's message."""
 
+    party: Party | None = None
     phase: Phase | None = None
     has_login: bool | None = None
     has_url: bool | None = None
     is_hidden: bool | None = None
+    is_about_file: bool | None = None
 
     def is_in(self, error: PullError) -> bool:
         return (
             error.status in self.statuses
+            and self.party in {None, error.party}
             and self.phase in {None, error.phase}
             and self.has_login in {None, error.has_login}
             and self.has_url in {None, bool(error.url)}
             and self.is_hidden in {None, error.is_hidden}
+            and self.is_about_file in {None, error.is_about_file}
             and re.search(self.words, error.words) is not None
             and re.search(self.says, error.message) is not None
         )
@@ -102,7 +110,7 @@ class Cause:
     @property
     def names_login(self) -> bool:
         """Whether the answer says what the pod has for a login, because another one may get the image."""
-        return "{fix_login}" in self.remedy
+        return "{login}" in self.reason + self.remedy
 
     def is_in(self, error: PullError) -> bool:
         return any((Sign(one) if isinstance(one, str) else one).is_in(error) for one in self.signs)
@@ -147,14 +155,9 @@ CAUSES: Final = (
     ),
     Cause(
         "runtime-down",
-        (
-            Sign(
-                r"^connection error: |dial unix |error reading from server: EOF|^RegistryUnavailable$",
-                phase=Phase.NONE,
-            ),
-        ),
-        "the kubelet cannot reach containerd on {node}",
-        "check that containerd runs there, and see its log",
+        (Sign(party=Party.RUNTIME), r"^RegistryUnavailable$"),
+        "the kubelet's connection to containerd on {node} has failed ({innermost})",
+        "check that containerd runs there, and see its log for a crash or a restart",
         is_before_pull=True,
     ),
     Cause(
@@ -187,7 +190,24 @@ CAUSES: Final = (
         "run this command again after the next attempt, which comes within 5 minutes",
         is_hidden=True,
     ),
-    # The node
+    # The proxy
+    Cause(
+        "proxy",
+        (Sign(r"^proxyconnect ", party=Party.PROXY),),
+        "containerd cannot connect to its proxy, so the request did not reach {host} ({innermost})",
+        "check that the proxy is running, and its URL in HTTPS_PROXY in containerd's environment on {node}; "
+        "that URL begins with http:// unless the proxy itself has a certificate that the node trusts",
+        is_outage=True,
+    ),
+    Cause(
+        "proxy",
+        (Sign(party=Party.PROXY, statuses={0, 407}),),
+        "containerd cannot reach {host} through its proxy ({innermost})",
+        "check HTTPS_PROXY and NO_PROXY in containerd's environment on {node}, and that the proxy may and "
+        "can reach {host}",
+        is_outage=True,
+    ),
+    # The node's files
     Cause(
         "disk-full",
         (r"no space left on device|disk quota exceeded",),
@@ -213,6 +233,17 @@ CAUSES: Final = (
         "the image is not built for the platform of {node}",
         "push the image for that platform too, or schedule its pods by the node label kubernetes.io/arch",
     ),
+    # containerd has verified the digests by then, so no download is at fault.
+    Cause(
+        "invalid-image",
+        (
+            r"wrong diff id|number of layers and diffIDs don't match|unmarshal image config: ",
+            r"get image diffIDs: (json: |invalid character|unexpected end of JSON)",
+        ),
+        "the image is invalid: its config is malformed, or does not match its layers ({innermost})",
+        "build and push the image again, if necessary with another version of the builder; if other nodes "
+        "run the same digest, check the disk and the memory of {node} instead",
+    ),
     Cause(
         "web-page",
         (r"media type \"?text/html|\(text/html\) from remote|invalid character '<'",),
@@ -231,12 +262,13 @@ CAUSES: Final = (
     Cause(
         "not-an-image",
         (r"mismatched image rootfs and manifest layers|unsupported (config )?media ?type",),
-        "the name belongs to an artifact that is not a container image, such as a Helm chart or a signature",
-        "check the repository and the tag",
+        "the name belongs to an artifact that is not a container image, such as a Helm chart or a signature, "
+        "or to an invalid image",
+        "check the repository and the tag; if they are right, build and push the image again",
     ),
     Cause(
         "corrupt",
-        (r"unexpected commit (digest|size)|failed size validation|wrong diff id|unexpected digest ",),
+        (r"unexpected commit (digest|size)|failed size validation|unexpected digest ",),
         "the downloaded bytes do not match the image's digest",
         f"see `{PROGRAM} doctor --node {{node}}` for a peer that sends corrupt data; otherwise check any "
         "proxy in front of the registry, and delete and push the image again",
@@ -248,7 +280,7 @@ CAUSES: Final = (
         "check for a proxy or a firewall that cuts downloads or replaces them with a page, and the "
         "registry's storage",
     ),
-    # The rows below are about requests, and unpacking sends none.
+    # Any other error of the node
     Cause(
         "unpack-failed",
         (Sign(phase=Phase.UNPACK),),
@@ -259,14 +291,26 @@ CAUSES: Final = (
     ),
     Cause(
         "store-error",
-        (r"(^|: )(open|read|write|close|sync|stat|lstat|mkdir|chmod|chtimes|remove|rename)( NAME)+: ",),
+        (Sign(is_about_file=True),),
         "containerd cannot use one of its own files on {node} ({innermost})",
         "check containerd's log and its disk, and whether another program changes its directory",
+    ),
+    Cause(
+        "node-error",
+        (Sign(party=Party.NODE),),
+        "the pull failed inside containerd on {node} ({innermost})",
+        "check containerd's log, its plugins and its limits, and the node's disk and memory",
     ),
     # TLS
     Cause(
         "plain-http",
-        (r"server gave HTTP response to HTTPS client|does not look like a TLS handshake",),
+        (Sign(_NOT_TLS, phase=Phase.TOKEN), Sign(_NOT_TLS, phase=Phase.DOWNLOAD)),
+        "{host} speaks plain HTTP, but containerd was given an https:// URL for it",
+        "serve {host} with TLS, or correct that URL in the registry's configuration or in hosts.toml",
+    ),
+    Cause(
+        "plain-http",
+        (_NOT_TLS,),
         "{host} speaks plain HTTP, but containerd expects HTTPS",
         'serve the registry with TLS, or set `server = "http://{host}"` in its hosts.toml on each node',
     ),
@@ -297,19 +341,6 @@ CAUSES: Final = (
     ),
     # The network
     Cause(
-        "proxy",
-        (
-            r"^proxyconnect ",
-            # Go reports a proxy's response to CONNECT by its phrase alone.
-            Sign(rf"^({_STATUS_PHRASES})$", has_url=True),
-            Sign(statuses={407}),
-        ),
-        "containerd cannot reach {host} through its proxy ({innermost})",
-        "check HTTPS_PROXY and NO_PROXY in containerd's environment on {node}, and that the proxy may and "
-        "can reach {host}",
-        is_outage=True,
-    ),
-    Cause(
         "dns",
         (r"(?<!\S)lookup [^\s:]+( on \S+)?: ",),
         "{node} cannot resolve the name of {host} ({innermost})",
@@ -318,9 +349,16 @@ CAUSES: Final = (
     ),
     Cause(
         "unreachable",
-        (r"connection refused|no route to host|network is unreachable|^dial tcp ",),
+        (r"connection refused",),
         "{node} cannot connect to {host} ({innermost})",
         "check that the server is running at that address, and that no firewall blocks it",
+        is_outage=True,
+    ),
+    Cause(
+        "unreachable",
+        (r"no route to host|network is unreachable|^dial tcp ",),
+        "{node} cannot connect to {host} ({innermost})",
+        f"check that the server is running at that address, and that no firewall blocks it; {_IF_PROXIED}",
         is_outage=True,
     ),
     Cause(
@@ -330,13 +368,13 @@ CAUSES: Final = (
             Sign(r"context deadline exceeded|Client\.Timeout ", has_url=True),
         ),
         "{host} did not respond in time ({innermost})",
-        "check the registry's load, and the network path to it",
+        f"check the registry's load, and the network path to it; {_IF_PROXIED}",
         is_outage=True,
     ),
     Cause(
         "connection-closed",
         (
-            r"(^|: )(unexpected )?EOF$",
+            r"^EOF$|(^|: )unexpected EOF$",
             r"connection reset by peer|closed idle connection|broken pipe|stream error|sent GOAWAY"
             r"|connection lost",
         ),
@@ -440,8 +478,7 @@ CAUSES: Final = (
         "not-found",
         (r"^NAME: not found$", Sign(statuses={404})),
         "the registry says that it does not have {image}",
-        "{suggestion}check the image name, and that it has been pushed; for a proxy cache, check its "
-        f"upstream registry; {_MAY_BE_HIDDEN}",
+        f"{{suggestion}}check the image name for a typo, and that it has been pushed; {_IF_IT_EXISTS}",
         status=404,
         refined_by=("no-route", "not-found-or-no-route", "cache-miss"),
     ),
@@ -483,7 +520,7 @@ FOUND_SINCE: Final = Cause(
     (),
     "the registry said that it did not have {image} at the pod's last known attempt, but {news}",
     f"{NEXT_ATTEMPT}, because the image may have been pushed since; if that attempt fails too, check that "
-    f"the image still exists, and for a proxy cache, check its upstream registry; {_MAY_BE_HIDDEN}",
+    f"the image still exists; {_IF_IT_EXISTS}",
 )
 
 UNKNOWN: Final = Cause("unknown", (), "the cause is unknown", "")
@@ -501,6 +538,7 @@ def furthest(attempts: Sequence[PullError]) -> PullError:
     def progress(error: PullError) -> tuple[bool, ...]:
         cause = cause_of(error)
         return (
+            error.phase is Phase.RECORD,
             error.phase is Phase.UNPACK,
             error.is_resolved,
             not cause.is_about_login,

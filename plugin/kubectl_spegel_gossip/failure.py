@@ -211,6 +211,8 @@ def _with_context(answer: Answer, evidence: Evidence, probe: Json | None) -> Ans
     error, mirror, pull = evidence.error, evidence.mirror, evidence.pull
     if role := _role_of_host(evidence):
         answer = _adding(answer, role)
+    if error.intermediary:
+        answer = _adding(answer, f"that connection went to {error.intermediary}, which is probably a proxy")
     refused = [one for one in evidence.attempts if cause_of(one).is_about_login]
     if refused and not evidence.cause.is_about_login:
         others = format_count(len(refused), "other login")

@@ -3,13 +3,15 @@
 The kubelet pulls once with each login that matches the image, and reports `[ERROR, ERROR]` if the errors
 differ. Each error is a chain in Go's style, `outer: inner: innermost`. Its outer links show the phase and the
 request. An HTTP status or a verifier's verdict ends the chain, because the text after it can say anything.
+The parts show which party has failed, and `causes.py` then says how.
 """
 
 from __future__ import annotations
 
 import re
 from dataclasses import dataclass, replace
-from enum import Enum
+from enum import Enum, auto
+from http import HTTPStatus
 from typing import Final
 
 MAX_QUOTE_LENGTH: Final = 300
@@ -33,6 +35,21 @@ class Phase(Enum):
     NAME = "the request for the image's name"
     DOWNLOAD = "a download"
     UNPACK = "unpacking"
+    RECORD = "recording the image"
+
+
+class Party(Enum):
+    """Where a pull failed. A reset connection, for example, means something else for each party."""
+
+    RUNTIME = auto()
+    """The kubelet's connection to containerd."""
+
+    PROXY = auto()
+    NODE = auto()
+    """containerd itself, its disk or its plugins."""
+
+    SERVER = auto()
+    """None of the others, so that an error of a connection is about the server of the request."""
 
 
 _QUOTED: Final = r'"(?:[^"\\]|\\.)*"'
@@ -44,10 +61,15 @@ _OF_THE_KUBELET: Final = (
 )
 _RPC: Final = r"rpc error: code = \w+ desc = "
 _PULL: Final = rf"failed to pull and unpack image {_QUOTED}"
+_RECORD: Final = rf"failed to (?:create image reference|update image store) {_QUOTED}"
 
-_PREFIX: Final = re.compile(rf"(?:(?:{_OF_THE_KUBELET})(?:: |$)|{_RPC})*")
+_PREFIX: Final = re.compile(rf"(?:(?:{_RPC})*(?:{_OF_THE_KUBELET})(?:: |$))*")
 _WRAPPING: Final = re.compile(rf"(?:{_PULL}|failed to resolve reference {_QUOTED}): |{_RPC}")
-_NEXT_ATTEMPT: Final = re.compile(rf", (?={_RPC}|{_PULL}|get image config descriptor: )")
+_NEXT_ATTEMPT: Final = re.compile(
+    rf", (?={_RPC}|{_PULL}|{_RECORD}|get image config descriptor: )"
+    r"|(?:(?<=: 401 Unauthorized)|(?<=: 403 Forbidden)|(?<=: authorization failed)), "
+)
+"""The comma before a known first link, or after the usual end of a refused login."""
 
 _LINKS: Final = {
     Phase.OTHER: rf"{_PULL}|get image config descriptor|unpack|httpReadSeeker|failed open"
@@ -61,6 +83,7 @@ _LINKS: Final = {
     r"|failed to (?:commit|stat) snapshot .+?|failed to unpack image(?: on snapshotter \S+)?"
     r"|unable to (?:initialize unpacker|resolve snapshotter|get snapshotter capabilities)"
     r"|mount callback failed on \S+",
+    Phase.RECORD: _RECORD,
 }
 """The outer links that containerd 1.6 to 2.4 put in front of an error, by the phase that they show."""
 
@@ -90,6 +113,18 @@ _HOST: Final = re.compile(r"https?://(?:[^/]*@)?([^/?#]+)")
 _PEER: Final = re.compile(r"(?:read|write) tcp \S+->(\S+): ")
 _LOOPBACK: Final = re.compile(r"http://(?:127\.0\.0\.1|localhost|\[::1\]):\d+/")
 
+_RPC_FAILURE: Final = re.compile(r"rpc error: code = (?:Unavailable|Unimplemented|Internal) ")
+_LOCAL_SOCKET: Final = re.compile(
+    r"\b(?:dial|read|write) unix |connection error: desc|error reading from server|failed to send write"
+)
+_LOST_CONNECTION: Final = re.compile(r"connection re(?:fused|set)|broken pipe|i/o timeout|\bEOF$")
+_FILE_OPERATION: Final = re.compile(r"(?:^|: )[a-z/]+ /.*: ")
+_OUT_OF_RESOURCES: Final = re.compile(r"too many open files|cannot allocate memory")
+
+_TO_PROXY: Final = re.compile(r"(?:proxyconnect|socks connect) tcp")
+_PROXY_PHRASE: Final = re.compile(r"(?!EOF$)(?:[A-Z].*|\w*|unknown status code)")
+"""Go reports a response to `CONNECT` by its phrase alone. Its own errors are several words in lower case."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class PullError:
@@ -111,9 +146,39 @@ class PullError:
     has_login: bool = False
     """Whether the error shows that containerd has sent a login."""
 
+    has_rpc_failed: bool = False
+    """Whether gRPC's status code says that the call to containerd has failed, whatever it asked for."""
+
     status: int = 0
     phrase: str = ""
     message: str = ""
+
+    @property
+    def party(self) -> Party:
+        words = self.words
+        if self.status:
+            return Party.PROXY if self.status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED else Party.SERVER
+        if self._is_of_runtime:
+            return Party.RUNTIME
+        is_local = _LOCAL_SOCKET.search(words) or _OUT_OF_RESOURCES.search(words) or self.is_about_file
+        if is_local or self.phase in {Phase.UNPACK, Phase.RECORD}:
+            return Party.NODE
+        if self.url and (_TO_PROXY.match(words) or _PROXY_PHRASE.fullmatch(self.innermost)):
+            return Party.PROXY
+        return Party.SERVER
+
+    @property
+    def _is_of_runtime(self) -> bool:
+        """The kubelet has no connection except the one to containerd's socket."""
+        if self.phase is not Phase.NONE or self.url:
+            return False
+        is_lost = _LOST_CONNECTION.search(self.words) and " tcp " not in self.words
+        return bool(self.has_rpc_failed or is_lost or _LOCAL_SOCKET.search(self.words))
+
+    @property
+    def is_about_file(self) -> bool:
+        """Whether a system call on one of the node's paths has failed."""
+        return _FILE_OPERATION.search(self.innermost) is not None
 
     @property
     def words(self) -> str:
@@ -127,6 +192,14 @@ class PullError:
         if self._is_to_mirror:
             return ""
         return found[1] if (found := _HOST.match(self.url)) else self.named_host
+
+    @property
+    def intermediary(self) -> str:
+        """The address at which a connection has failed, if its port shows that it is not the URL's server."""
+        peer = _PEER.match(self.innermost)
+        if peer is None or not self.host:
+            return ""
+        return "" if peer[1].rpartition(":")[2] in {"80", "443", self.host.rpartition(":")[2]} else peer[1]
 
     @property
     def is_from_listed_host(self) -> bool:
@@ -158,7 +231,12 @@ def attempts_in(report: str) -> list[PullError]:
     text = _without_prefix(report) or report
     if not text.startswith("["):
         return [_parse(text)]
-    return [_parse(one) for one in _NEXT_ATTEMPT.split(text[1:].rstrip().removesuffix("]"))]
+    listed = text[1:].rstrip()
+    attempts = _NEXT_ATTEMPT.split(listed.removesuffix("]"))
+    if len(attempts) == 1 and listed.endswith("]"):
+        # A list has at least two errors, so the second one begins in an unknown way.
+        attempts = attempts[0].rsplit(", ", maxsplit=1)
+    return [_parse(one) for one in attempts]
 
 
 def unwrapped(report: str) -> str:
@@ -179,7 +257,8 @@ def _parse(text: str) -> PullError:
     error = _follow_links(text[: end.start()] if end else text)
     if end is None:
         peer = _PEER.match(error.innermost)
-        return replace(error, named_host=peer[1] if peer else "")
+        has_rpc_failed = _RPC_FAILURE.search(text) is not None
+        return replace(error, named_host=peer[1] if peer else "", has_rpc_failed=has_rpc_failed)
     if end["verifier"]:
         return PullError(is_resolved=True, innermost=end["verifier"])
     if error.phase is Phase.UNPACK:  # A snapshotter that downloads layers by itself quotes its own requests.
@@ -212,7 +291,7 @@ def _follow_links(text: str) -> PullError:
         url = link["url"] or link["bare_url"] or ("" if link[Phase.TOKEN.name] else error.url)
         error = PullError(
             phase=phase,
-            is_resolved=error.is_resolved or phase in {Phase.DOWNLOAD, Phase.UNPACK},
+            is_resolved=error.is_resolved or phase in {Phase.DOWNLOAD, Phase.UNPACK, Phase.RECORD},
             innermost=text[position:],
             url=url,
             has_login=error.has_login or "oauth" in (link[Phase.TOKEN.name] or ""),

@@ -290,3 +290,40 @@ REPORTS = {
     ),
     "body ends early": _of_name(OWN, "unexpected EOF", "connection-closed", code="Unknown"),
 }
+
+PROXY_ERRORS = (
+    "proxyconnect tcp: tls: first record does not look like a TLS handshake",
+    "proxyconnect tcp: x509: certificate signed by unknown authority",
+    "proxyconnect tcp: dial tcp 192.0.2.7:3128: connect: connection refused",
+    "socks connect tcp 192.0.2.7:1080->registry.example.com:443: unknown error connection refused",
+    "Proxy Authentication Required",
+    "authenticationrequired",
+    "Connection timed out",
+    "unknown status code",
+)
+"""What containerd 1.6 and 2.4 report after a request's URL. The last four are responses to `CONNECT`."""
+
+_RESET = "read unix @->/run/containerd/containerd.sock: read: connection reset by peer"
+
+SOCKET_ERRORS = (
+    f"rpc error: code = Unavailable desc = error reading from server: {_RESET}",
+    "rpc error: code = Unavailable desc = write unix @->/run/containerd/containerd.sock: write: broken pipe",
+    'rpc error: code = Unavailable desc = connection error: desc = "transport: dial unix /c.sock"',
+    "rpc error: code = Unavailable desc = transport is closing",
+    "rpc error: code = Unavailable desc = keepalive ping failed to receive ACK within timeout",
+    "rpc error: code = Internal desc = server closed the stream without sending trailers",
+    "rpc error: code = Unimplemented desc = unknown service runtime.v1.ImageService",
+    _RESET,
+    "unexpected EOF",
+)
+"""What the kubelet's gRPC client reports."""
+
+INVALID_IMAGES = (
+    pull(OWN, f'wrong diff id calculated on extraction "{DIGEST}"'),
+    pull(OWN, f'wrong diff id "{DIGEST}" calculated on extraction "{DIGEST}", desc "{DIGEST}"'),
+    pull(OWN, "number of layers and diffIDs don't match: 2 != 1"),
+    pull(OWN, "unmarshal image config: invalid character '<' looking for beginning of value"),
+    f'failed to update image store "{DIGEST}": get image info from containerd: get image diffIDs: json: '
+    "cannot unmarshal string into Go struct field ImageConfig.config.Cmd of type []string",
+)
+"""What containerd 1.6 and 2.4 report for an image whose blobs all match their digests."""

@@ -7,7 +7,19 @@ from kubectl_spegel_gossip.diagnosis import diagnose
 from kubectl_spegel_gossip.kubelet import pulls_of
 from kubectl_spegel_gossip.mirror_account import MirrorAccount
 from kubectl_spegel_gossip.pod_login import login_for
-from unit.plugin.reported_errors import DIGEST, OWN, REPORTS, head, name, pull, token_url, url
+from unit.plugin.reported_errors import (
+    DIGEST,
+    INVALID_IMAGES,
+    OWN,
+    PROXY_ERRORS,
+    REPORTS,
+    SOCKET_ERRORS,
+    head,
+    name,
+    pull,
+    token_url,
+    url,
+)
 
 NOT_FOUND = name(OWN, f"{OWN}: not found", "NotFound")
 REFUSAL = "failed to authorize: failed to fetch {} token: unexpected status from GET request to {}: {}"
@@ -15,6 +27,7 @@ GUEST_401 = name(OWN, REFUSAL.format("anonymous", token_url("auth.example.com"),
 LOGIN_401 = name(OWN, REFUSAL.format("oauth", token_url("auth.example.com"), "401 Unauthorized"))
 LOGIN_403 = name(OWN, REFUSAL.format("oauth", token_url("auth.example.com"), "403 Forbidden"))
 EXTRACT = f"failed to extract layer {DIGEST}"
+FULL_DISK = "write /var/lib/containerd/io.containerd.metadata.v1.bolt/meta.db: no space left on device"
 
 
 def why(error, image=OWN):
@@ -59,6 +72,8 @@ def test_the_images_name_never_changes_the_cause(report, repository):
         (pull(OWN, "no match for platform in manifest: not found", "NotFound"), GUEST_401),
         (pull(OWN, "failed to copy: write /data: no space left on device"), NOT_FOUND),
         (pull(OWN, f"{EXTRACT}: archive/tar: invalid tar header: unknown"), pull(OWN, "failed to copy: EOF")),
+        (f'failed to create image reference "{OWN}": {FULL_DISK}', LOGIN_401),
+        (f'failed to update image store "{DIGEST}": {FULL_DISK}', status("403 Forbidden")),
     ],
 )
 def test_the_attempt_that_got_furthest_explains_the_pull_in_either_order(furthest, other):
@@ -157,19 +172,100 @@ def test_text_that_is_no_error_has_no_cause(error):
     assert why(error).cause == "unknown"
 
 
+def test_an_error_about_json_is_the_secrets_only_outside_a_pull():
+    error = "json: cannot unmarshal number into Go struct field"
+
+    assert (why(error).cause, why(pull(OWN, error)).cause) == ("invalid-secret", "unknown")
+
+
+@pytest.mark.parametrize("error", PROXY_ERRORS)
+@pytest.mark.parametrize(
+    "step",
+    [
+        f'failed to resolve image: failed to do request: Head "{url(OWN)}"',
+        'failed to resolve image: failed to authorize: failed to fetch oauth token: Post "https://a.test/"',
+        'failed to copy: httpReadSeeker: failed open: failed to do request: Get "https://cdn.test/data"',
+    ],
+    ids=["name", "token", "download"],
+)
+def test_any_error_of_the_proxy_is_quoted_as_the_proxys(step, error):
+    found = why(pull(OWN, f"{step}: {error}"))
+
+    assert (found.cause, f"({error})" in found.reason) == ("proxy", True)
+    assert "HTTPS_PROXY" in found.remedy
+    assert "hosts.toml" not in found.remedy
+
+
+@pytest.mark.parametrize(("port", "is_named"), [(3128, True), (443, False), (80, False)])
+def test_a_reset_from_another_port_than_the_servers_points_to_a_proxy(port, is_named):
+    found = why(head(OWN, f"read tcp 10.0.0.5:4->192.0.2.7:{port}: read: connection reset by peer"))
+
+    assert (found.cause, "probably a proxy" in found.reason) == ("connection-closed", is_named)
+
+
+@pytest.mark.parametrize(
+    ("error", "is_mentioned"),
+    [
+        ("dial tcp 192.0.2.7:443: i/o timeout", True),
+        ("dial tcp 192.0.2.7:443: connect: network is unreachable", True),
+        ("net/http: TLS handshake timeout", True),
+        ("dial tcp 192.0.2.7:443: connect: connection refused", False),
+    ],
+)
+def test_a_connection_without_a_response_may_need_a_proxy(error, is_mentioned):
+    assert ("if n1 needs a proxy" in why(head(OWN, error)).remedy) == is_mentioned
+
+
+@pytest.mark.parametrize("step", ["failed to authorize: failed to fetch oauth token", "failed to copy"])
+def test_the_registrys_own_scheme_is_no_remedy_for_another_server_without_tls(step):
+    found = why(
+        pull(OWN, f'{step}: Get "https://other.test/": http: server gave HTTP response to HTTPS client')
+    )
+
+    assert (found.cause, "server =" in found.remedy) == ("plain-http", False)
+
+
+@pytest.mark.parametrize("error", SOCKET_ERRORS)
+def test_any_error_of_containerds_socket_is_the_runtimes_even_beside_a_refused_login(error):
+    assert {why(error).cause, why(f"[{LOGIN_401}, {error}]").cause} == {"runtime-down"}
+
+
 @pytest.mark.parametrize(
     ("error", "cause"),
     [
-        ("json: cannot unmarshal number into Go struct field", "invalid-secret"),
         (
-            'rpc error: code = Unavailable desc = connection error: desc = "transport: dial unix /c.sock"',
-            "runtime-down",
+            pull(OWN, 'connection error: desc = "transport: dial unix /run/plugin.sock"', "Unavailable"),
+            "node-error",
         ),
+        (pull(OWN, "failed to copy: write unix @->/run/plugin.sock: write: broken pipe"), "node-error"),
+        (pull(OWN, "failed to copy: failed to send write: EOF"), "node-error"),
+        (head(OWN, "dial tcp 192.0.2.7:443: socket: too many open files"), "node-error"),
+        (f'failed to update image store "{OWN}": unexpected EOF', "node-error"),
+        (pull(OWN, "failed to copy: truncate /mnt/my disk/data: connection timed out"), "store-error"),
     ],
 )
-def test_the_kubelets_own_errors_mean_something_else_inside_a_pull(error, cause):
+def test_an_error_inside_the_node_is_not_blamed_on_a_server(error, cause):
     assert why(error).cause == cause
-    assert why(pull(OWN, error)).cause == "unknown"
+
+
+@pytest.mark.parametrize("error", INVALID_IMAGES)
+def test_an_invalid_image_is_not_blamed_on_its_download(error):
+    found = why(error)
+
+    assert found.cause == "invalid-image"
+    assert "peer" not in found.remedy
+
+
+@pytest.mark.parametrize("refusals", [f"{GUEST_401}, {LOGIN_403}", status("401 Unauthorized\ndenied: no")])
+def test_a_refused_login_does_not_swallow_an_error_that_begins_in_a_new_way(refusals):
+    assert why(f"[{refusals}, a step of a later containerd: {FULL_DISK}]").cause == "disk-full"
+
+
+def test_a_mistyped_tag_gets_a_short_answer_that_begins_with_the_name():
+    remedy = why(NOT_FOUND).remedy
+
+    assert remedy.startswith("check the image name")
+    assert len(remedy.split()) <= 35
 
 
 def test_a_name_with_an_invisible_character_is_invalid():
