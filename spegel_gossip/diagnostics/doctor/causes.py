@@ -35,6 +35,9 @@ BACKEND_WORDS: Final = (
 _BLOCKING: Final = frozenset({403, 412, 451})
 """The statuses with which registries block an image. Each has other uses too."""
 
+_CERTIFICATE_FAULTS: Final = frozenset({ProbeFault.CERTIFICATE_EXPIRED, ProbeFault.CERTIFICATE_NAME})
+
+_IF_PROXIED: Final = "; if the node needs a proxy, check HTTPS_PROXY in containerd's environment"
 _CHECK_ROUTE: Final = "check the registry's address, and that its proxy or ingress has a route to it"
 _CHECK_PATH: Final = "check the registry and the network path to it"
 _IF_BLOCKED: Final = "; one possibility is that its policy blocks the image"
@@ -49,6 +52,17 @@ class ProbedImage:
     result: ProbeResult
     had_api_root: bool = False
     """Whether `/v2/` has ever worked, because one probe cannot tell a lost route from static files."""
+
+    proxy: str = ""
+    """The URL of the proxy through which the probe has asked the registry, if any."""
+
+    @property
+    def may_fail_at_proxy(self) -> bool:
+        """Whether no response came through the proxy. A TLS error can be an https:// proxy's own."""
+        server = self.server
+        has_tls_error = server.is_not_tls or server.fault in _CERTIFICATE_FAULTS or server.has_unknown_issuer
+        is_unreached = server.contact is Contact.NONE or (has_tls_error and self.proxy.startswith("https:"))
+        return bool(self.proxy) and not server.status and is_unreached
 
     @property
     def server(self) -> ProbeResult:
@@ -209,6 +223,14 @@ CAUSES: Final = (
         fails_every_pull=True,
     ),
     CauseRule(
+        "proxy",
+        "the registry cannot be reached through containerd's proxy ({detail})",
+        "check HTTPS_PROXY and NO_PROXY in containerd's environment, and that the proxy is running and can "
+        "reach the registry; the proxy's URL begins with http:// unless the proxy itself has a certificate",
+        lambda probe: probe.may_fail_at_proxy,
+        fails_every_pull=True,
+    ),
+    CauseRule(
         "dns",
         "cannot connect to {detail}",
         "check the spelling of that name, and the node's DNS{caveat}",
@@ -218,7 +240,7 @@ CAUSES: Final = (
     CauseRule(
         "unreachable",
         "cannot connect to {detail}",
-        "check that it is running and reachable{caveat}",
+        "check that it is running and reachable{caveat}{if_proxied}",
         lambda probe: probe.server.outcome.is_failure and probe.server.contact is Contact.NONE,
         fails_every_pull=True,
     ),
@@ -274,7 +296,7 @@ CAUSES: Final = (
     CauseRule(
         "timeout",
         "the registry fails ({detail})",
-        "check the registry's load, and the network path to it{caveat}",
+        "check the registry's load, and the network path to it{caveat}{if_proxied}",
         lambda probe: probe.decisive.has_timed_out,
         fails_every_pull=True,
     ),
@@ -327,6 +349,12 @@ CAUSES: Final = (
     ),
     CauseRule("slow-unpacking", "unpacking is slow", "{remedies}", basis=Basis.PACE),
     CauseRule(
+        "unpack-failed",
+        "containerd is not unpacking the image any more, so the pull has probably failed or was cancelled",
+        "see `kubectl describe pod` or containerd's log for the error",
+        basis=Basis.PACE,
+    ),
+    CauseRule(
         "stalled",
         "the pull has stalled",
         "see `kubectl describe pod` or containerd's log for the error",
@@ -378,6 +406,7 @@ def explain_probe(probe: ProbedImage, *, caveat: str = "") -> ImageCause:
         lookup_seconds=f"{result.lookup_seconds:.0f}",
         response_seconds=f"{result.response_seconds:.0f}",
         caveat=caveat,
+        if_proxied=_IF_PROXIED if probe.server.has_timed_out and not probe.proxy else "",
         if_blocked=_IF_BLOCKED if decisive.status in _BLOCKING else "",
     )
 

@@ -78,7 +78,9 @@ class RegistryCheck:
                 is_block = explain_probe(ProbedImage(name, download)).code in _BLOCKS
                 if download.status == result.status or is_block:
                     result = download
-        if result.has_unknown_issuer:
+        proxy = await run_in_thread(self._proxy_of, environment, name, result, abandon_on_cancel=True)
+        probed = ProbedImage(name, result, had_api_root, proxy)
+        if result.has_unknown_issuer and not probed.may_fail_at_proxy:
             is_trusted = await self._ask_containerd(name, deadline)
             explain = partial(explain_unknown_issuer, self._path, name.registry, is_trusted=is_trusted)
             return await run_in_thread(explain, abandon_on_cancel=True)
@@ -86,11 +88,15 @@ class RegistryCheck:
             address = self._path.containerd_address
             environment = await run_in_thread(environment_of, address, abandon_on_cancel=True)
         caveat = _POD_CAVEAT if environment is None else ""
-        return explain_probe(ProbedImage(name, result, had_api_root), caveat=caveat)
+        return explain_probe(probed, caveat=caveat)
 
     def _view(self, environment: Mapping[str, str] | None, registry: str) -> RuntimeView:
         view = self._path.view(registry)
         return view if environment is None else replace(view, environment=environment)
+
+    def _proxy_of(self, environment: Mapping[str, str] | None, name: Reference, result: ProbeResult) -> str:
+        endpoint = (result.server or result).endpoint
+        return (endpoint and self._view(environment, name.registry).proxy_of(endpoint.url)) or ""
 
     def _may_hide_refusal(self, head: ProbeResult) -> bool:
         """A `HEAD` has no error message, and misses a block of the manifests that a pull would download."""

@@ -61,9 +61,12 @@ class Handler(BaseHTTPRequestHandler):
 
 @pytest.fixture
 def doctor(tmp_path):
-    def run(rule, *, is_cache=False, renews=True, scheme="http", **explained):
+    def run(rule, *, is_cache=False, renews=True, scheme="http", proxy="", **explained):
+        """With `proxy`, which is a scheme, the server is containerd's proxy and not the registry."""
         server.rule = rule
-        url = f"{scheme}://127.0.0.1:{server.server_port}"
+        address = f"127.0.0.1:{server.server_port}"
+        url = "https://registry.test" if proxy else f"{scheme}://{address}"
+        environment = {"HTTPS_PROXY": f"{proxy}://{address}"} if proxy else None
         hosts = (
             f'server = "http://127.0.0.1:{free_port()}"\n[host."{url}"]'
             if is_cache
@@ -77,7 +80,10 @@ def doctor(tmp_path):
             containerd_address=tmp_path / "containerd.sock",
         )
         checker = RegistryCheck(path, None, renews_manifests=renews)
-        check = partial(trio.run, partial(checker.check, Reference.parse(NAME), had_api_root=True))
+        check = partial(
+            trio.run,
+            partial(checker.check, Reference.parse(NAME), had_api_root=True, environment=environment),
+        )
         (finding,) = image_findings(HELD | explained, check_registry=check)
         return finding
 
@@ -160,6 +166,14 @@ def test_a_response_gets_the_code_that_why_gives_it(doctor, status, message, cod
 
 def test_a_registry_without_tls_gets_the_code_that_why_gives_it(doctor):
     assert doctor(Harbor(), scheme="https", unfinished=5).image_cause.code == "plain-http"
+
+
+@pytest.mark.parametrize("proxy", ["https", "http"], ids=["it has no TLS", "it refuses CONNECT"])
+def test_an_error_of_the_proxy_gets_the_code_that_why_gives_it(doctor, proxy):
+    finding = doctor(Harbor(), proxy=proxy, unfinished=5)
+
+    assert finding.image_cause.code == "proxy"
+    assert "hosts.toml" not in finding.remedy
 
 
 def test_a_message_is_shortened_to_plain_text(doctor):

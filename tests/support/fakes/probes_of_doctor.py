@@ -15,6 +15,7 @@ def probed(code, *, status=0, message="", is_resolved=False):
         response_seconds="5",
         caveat="",
         if_blocked="",
+        if_proxied="",
         file="",
         trust="add the CA",
         show="mount the CA",
