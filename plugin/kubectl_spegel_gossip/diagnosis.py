@@ -24,6 +24,11 @@ _PULL_IN_PARALLEL: Final = (
     "set serializeImagePulls: false in the kubelet's configuration, or raise maxParallelImagePulls"
 )
 _PULL_EARLIER: Final = f"pull it before pods need it, with `{PROGRAM} prefetch` or the chart's warmUpdates"
+_NO_COMMAND: Final = Answer(
+    reason="neither the image nor the pod names a command",
+    remedy="check that the name is that of a container image, and not of an artifact such as a Helm chart; "
+    "otherwise set the container's `command`",
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,6 +69,11 @@ def diagnose(
     elif pull.has_crashed and (platform := mirror.explained.get("foreign_platform")):
         level, answer = "fail", in_words(BY_CODE["platform"], evidence)
         answer = replace(answer, reason=f"{answer.reason}, but for {platform}")
+    elif pull.start_error and (artifact_type := mirror.explained.get("artifact_type")):
+        reason = f"the name belongs to an artifact of the type {artifact_type}, and not to a container image"
+        level, answer = "fail", Answer("not-an-image", reason, "check the repository and the tag")
+    elif pull.start_error.endswith("no command specified"):
+        level, answer = "warn", _NO_COMMAND
     elif (waited or _duration(record)) >= SLOW_SECONDS:
         level, answer = "warn", Answer("", *_why_slow(evidence, record))
         findings = mirror.plain_findings if record or pull.state is PullState.PULLING else []
@@ -183,7 +193,9 @@ def _received(record: Json, manifest_bytes: int) -> str:
         sources["the registry"] = record["upstream"]
     largest_first = sorted(sources.items(), key=lambda source: -source[1])
     received = ", ".join(f"{format_bytes(size)} from {name}" for name, size in largest_first if size)
-    return (received or "nothing") + ("" if record["state"] in {"whole", "unpacking"} else " so far")
+    return (received or "nothing") + (
+        "" if record["state"] in {"whole", "unpacking", "failed"} else " so far"
+    )
 
 
 def _why_slow(evidence: Evidence, record: Json | None) -> tuple[str, str]:
@@ -225,9 +237,10 @@ def _why_slow(evidence: Evidence, record: Json | None) -> tuple[str, str]:
         return f"downloading and unpacking took {duration}", _PULL_EARLIER
     if longest != unpacking and (bypass := _bypass(pull, mirror, record)):
         return f"it had to come from the registry, because {bypass['why']}", bypass["remedy"]
-    has_begun = record or "unfinished" in mirror.explained
+    has_failed = mirror.explained.get("pull", {}).get("state") == "failed"
+    has_begun = (record or "unfinished" in mirror.explained) and not has_failed
     if pull.state is PullState.PULLING and not has_begun and (others := mirror.explained.get("other_pulls")):
-        # The kubelet's queue is at the newest one. The others may have failed.
+        # The kubelet's queue is at the newest one. The others may have failed unnoticed.
         reason = f"it waits in the kubelet's queue while the node pulls {others[-1]}"
         return reason, f"see `{PROGRAM} doctor {others[-1]} --node {node}`; to wait less, {_PULL_IN_PARALLEL}"
     if pull.state is PullState.PULLING and (probe := evidence.probe) and explains_wait(probe):
@@ -235,15 +248,7 @@ def _why_slow(evidence: Evidence, record: Json | None) -> tuple[str, str]:
     if found := mirror.causes("pace"):
         return found[0]["reason"], found[0]["remedy"]
     if record and longest == download:
-        size = record["upstream"] + record["peers"]
-        source = format_names(record.get("slowest_senders", [])) or (
-            "the registry"
-            if record.get("registry_bound") or record["upstream"] > record["peers"]
-            else "peers"
-        )
-        rate = format_bytes(size / download)
-        reason = f"downloading {format_bytes(size)} from {source} took {took}, at {rate}/s"
-        return reason, _PULL_EARLIER
+        return _describe_download(record, mirror.manifest_bytes), _PULL_EARLIER
     if record and longest == unpacking:
         return f"unpacking took {took}", "check the load on the node's disk and CPU"
     if pull.state is PullState.PULLING:
@@ -255,3 +260,20 @@ def _why_slow(evidence: Evidence, record: Json | None) -> tuple[str, str]:
         f"containerd spent {took} without a download through the mirror",
         f"see `{PROGRAM} doctor --node {node}`",
     )
+
+
+def _describe_download(record: Json, manifest_bytes: int) -> str:
+    size, seconds = record["upstream"] + record["peers"], record["seconds"]
+    pace = f"took {format_seconds(seconds)}, at {format_bytes(size / seconds)}/s"
+    has_both_sources = record["peers"] and record["upstream"] > manifest_bytes
+    if record.get("slowest_senders"):
+        source = format_names(record["slowest_senders"])
+    elif has_both_sources or record.get("registry_bound") or record["upstream"] > record["peers"]:
+        source = "the registry"
+    else:
+        source = "peers"
+    if not has_both_sources:
+        return f"downloading {format_bytes(size)} from {source} {pace}"
+    # A mirror before 0.17.0 does not say which source took longer.
+    longest = f", and the longest wait was for {source}" if "slowest_senders" in record else ""
+    return f"downloading {format_bytes(size)} {pace}{longest}"

@@ -13,7 +13,7 @@ from enum import StrEnum
 from typing import Final
 
 from kubectl_spegel_gossip.kubectl import Json, unix_time
-from kubectl_spegel_gossip.obstacles import crash_of, sandbox_obstacle
+from kubectl_spegel_gossip.obstacles import crash_of, sandbox_obstacle, start_error_of
 from kubectl_spegel_gossip.pod_facts import first_at, last_at, own_events, run_times, waits_for
 from kubectl_spegel_gossip.pull_error import unwrapped
 from kubectl_spegel_gossip.pull_secrets import full_name
@@ -105,7 +105,10 @@ class KubeletPull:
     """When an attempt began after that event. The status keeps the old error until that attempt ends."""
 
     has_crashed: bool = False
-    """Whether a container of this image is down after an error."""
+    """Whether a container of this image is down after an error, even if its program has never run."""
+
+    start_error: str = ""
+    """containerd's message, if it cannot create or start a container of this image."""
 
     size: int | None = None
 
@@ -169,10 +172,12 @@ def _pull(pod: Json, pull: KubeletPull, pod_events: Sequence[Json]) -> KubeletPu
     starts = [at for one in statuses for at in run_times(one, "startedAt") if at >= changed_at]
     if changed_at and not starts:  # The status still describes a container of the earlier image.
         statuses = [one for one in statuses if _AFTER_PULL.fullmatch(waits_for(one))]
+    start_error = next(filter(None, map(start_error_of, statuses)), "")
     pull = replace(
         _with_attempts(pull, events, errors),
         image_id=next((one["imageID"] for one in statuses if one.get("imageID")), ""),
-        has_crashed=any(map(crash_of, statuses)),
+        has_crashed=bool(start_error) or any(map(crash_of, statuses)),
+        start_error=start_error,
     )
     for status in every_status:
         if _has_pull_error(status) and _awaited_image(pod, status, pod_events) == pull.image:

@@ -80,6 +80,14 @@ def crash_of(status: Json) -> Json | None:
     return ended if ended.get("exitCode") else None
 
 
+def start_error_of(status: Json) -> str:
+    """Return why containerd cannot create or start a container, or "" if that is not why it is down."""
+    if waits_for(status) in {"CreateContainerError", "RunContainerError"}:
+        return _quoted(status["state"]["waiting"])
+    ended = crash_of(status) or {}
+    return _quoted(ended) if ended.get("reason") == "StartError" else ""
+
+
 def _describe_crash(pod: Json, status: Json, ended: Json) -> str:
     # The message may be the end of the container's log.
     last_line = ended.get("message", "").strip().rpartition("\n")[2]

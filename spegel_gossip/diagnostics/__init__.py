@@ -12,6 +12,7 @@ pull_errors the cause of a failed prefetch
 pull_proof  the test pulls of `doctor --pull`
 snapshots   the node's state as JSON
 explain     what a pull of an image would do, and why
+unpacking   which unfinished pulls containerd is still unpacking, and which have failed
 key_report  what the owners know about a blob or tag
 cluster     the state of all members: `doctor --cluster`, `images` and roll-outs
 doctor      checks of the host, an image and its registry

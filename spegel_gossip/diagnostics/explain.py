@@ -27,6 +27,7 @@ from spegel_gossip.diagnostics.inspected import InspectedParts
 from spegel_gossip.diagnostics.key_report import KeyReport
 from spegel_gossip.diagnostics.mirror_use import MirrorUse
 from spegel_gossip.diagnostics.snapshots import MAX_CONCURRENT_LOOKUPS
+from spegel_gossip.diagnostics.unpacking import Unpacking, check_unpacking
 from spegel_gossip.endpoint.reasons import DeclineReason
 from spegel_gossip.endpoint.resolve.candidates import Candidate
 from spegel_gossip.endpoint.resolve.decision import covers_outages
@@ -36,11 +37,12 @@ from spegel_gossip.endpoint.tags import Tags
 from spegel_gossip.errors import ConfigError, SpegelGossipError
 from spegel_gossip.interfaces.content import local_document, local_manifest
 from spegel_gossip.interfaces.routing import NoHolderError, RoutingError, parse_key
-from spegel_gossip.ledger.downloads import REGISTRY, DownloadRecord
 from spegel_gossip.ledger.pulls import PullRecord
+from spegel_gossip.ledger.waits import slowest_senders
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.manifest import IndexEntry, Manifest, ManifestKind, parse_manifest_untrusted
+from spegel_gossip.oci.media_type import IMAGE_CONFIGS
 from spegel_gossip.oci.platforms import choose, parse_platform, platform_of_machine, runs
 from spegel_gossip.oci.reference import Reference, TagName, pinned
 from spegel_gossip.oci.walk import walk
@@ -75,6 +77,7 @@ class _ImagePart:
     digest: Digest
     size: int = 0
     platform: str = ""
+    artifact_type: str = ""
 
 
 class _WarmImages(Protocol):
@@ -105,6 +108,8 @@ class Explainer:
             shape["tag"], root = await self._tag(key, bypass)
         elif name is not None and self._has_resolver and self._parts.resolver.handles(name):
             shape["resolution"] = bypass or (await self._resolve(name))[0]
+        begun = [pull for pull in self._ledger.unfinished(trio.current_time()) if pull.blobs]
+        unpacking = await check_unpacking(self._parts.store, begun)
         if (attempt := self._unfinished(name, root)) is not None:
             # The tag may have moved since the cluster last saw it.
             root = attempt.root or root
@@ -115,17 +120,16 @@ class Explainer:
             parts = await self._parts_of(root)
             shape["parts"] = await self._explain_all(parts, name, bypass)
             await self._mark_manifests(shape, name)
-            if foreign := await self._foreign_platform(parts):
-                shape["foreign_platform"] = foreign
+            await self._mark_unrunnable(shape, parts)
             pull = attempt or (self._ledger.finished(root) if shape["stored"] else None)
             if pull is not None and pull.blobs:
-                shape["pull"] = self._describe(pull)
+                shape["pull"] = self._describe(pull, unpacking)
                 if self._use is not None:
                     shape["containerd"] = self._parts.store.availability().version
                     shape["discards_layers"] = self._use.may_discard()
             if self._warm and (warm := self._warm.state(root)):
                 shape["warm"] = warm
-        if others := self._running_pulls(besides=attempt):
+        if others := self._running_pulls(unpacking, besides=attempt):
             shape["other_pulls"] = others
         if self._warm and name and not shape.get("stored") and (why := self._warm.why_not(name)):
             shape["not_warmed"] = why
@@ -136,6 +140,14 @@ class Explainer:
                 shape["tag"]["decision"]["unanswered"] = shape["unfinished"]
         shape["summary"] = summarize(shape)
         return shape
+
+    async def _mark_unrunnable(self, shape: ExplainShape, parts: Sequence[_ImagePart]) -> None:
+        """Say why no container could run the image, although containerd may pull it without an error."""
+        types = [part.artifact_type for part in parts if part.role == "manifest"]
+        if types and all(types):
+            shape["artifact_type"] = types[0]
+        elif foreign := await self._foreign_platform(parts):
+            shape["foreign_platform"] = foreign
 
     async def _mark_manifests(self, shape: ExplainShape, name: Reference | None) -> None:
         """Name the registry as the source of a peer's manifests, if the registry resolves the pull."""
@@ -161,11 +173,12 @@ class Explainer:
         pulls = self._ledger.unfinished(trio.current_time())
         return next((pull for pull in pulls if (pull.name == name if name else pull.root == root)), None)
 
-    def _running_pulls(self, *, besides: PullRecord | None) -> list[str]:
+    def _running_pulls(self, unpacking: Unpacking, *, besides: PullRecord | None) -> list[str]:
         return [
             str(pull.name)
             for pull in self._ledger.unfinished(trio.current_time())
-            if pull is not besides and pull.blobs and self._describe(pull)["state"] != "stopped"
+            if pull is not besides and pull.blobs
+            if pull in unpacking.running or self._state(pull, unpacking) in {"arriving", "unpacking"}
         ][-MAX_OTHER_PULLS:]
 
     async def _foreign_platform(self, parts: Sequence[_ImagePart]) -> str:
@@ -175,13 +188,21 @@ class Explainer:
             return ""
         return _if_foreign(await local_document(self._parts.store, configs[0]) or b"", platform.machine())
 
-    def _describe(self, pull: PullRecord) -> PullShape:
-        now = trio.current_time()
+    def _state(self, pull: PullRecord, unpacking: Unpacking) -> str:
+        if pull in unpacking.failed and pull.stored_at is None:
+            return "failed"
         if pull.pending:
-            state = "arriving" if pull.is_active(now) and self._ledger.is_writing(pull) else "stopped"
+            is_arriving = pull.is_active(trio.current_time()) and self._ledger.is_writing(pull)
+            return "arriving" if is_arriving and pull not in unpacking.stopped else "stopped"
+        return "unpacking" if pull.stored_at is None else "whole"
+
+    def _describe(self, pull: PullRecord, unpacking: Unpacking) -> PullShape:
+        now, state = trio.current_time(), self._state(pull, unpacking)
+        if state == "failed":
+            ended_at = unpacked_at = pull.downloaded_at
+        elif pull.pending:
             ended_at = unpacked_at = now
         else:
-            state = "unpacking" if pull.stored_at is None else "whole"
             ended_at, unpacked_at = pull.downloaded_at, pull.stored_at or now
         return {
             "state": state,
@@ -191,7 +212,7 @@ class Explainer:
             "upstream": pull.from_registry,
             "peers": pull.from_peers,
             "senders": pull.senders,
-            "slowest_senders": _slowest_senders(pull, now),
+            "slowest_senders": slowest_senders(pull, now),
             "registry_bound": pull.is_registry_bound,
             "failed_peers": pull.failures,
             "trials": [download.trial for download in pull.downloads.values() if download.trial],
@@ -302,7 +323,9 @@ class Explainer:
                 return [_ImagePart("blob", root)]
             role = "index" if manifest is not None and manifest.kind is ManifestKind.INDEX else "manifest"
             size = visit.path[-1].descriptor.size if visit.path else 0
-            parts.append(_ImagePart(role, visit.digest, size, str(visit.platform or "")))
+            parts.append(
+                _ImagePart(role, visit.digest, size, str(visit.platform or ""), _artifact_type(manifest))
+            )
             if manifest is not None:
                 if manifest.config is not None:
                     parts.append(_ImagePart("config", manifest.config.digest, manifest.config.size))
@@ -390,25 +413,6 @@ class Explainer:
         return None
 
 
-def _slowest_senders(pull: PullRecord, now: float) -> list[str]:
-    def ended_at(blob: DownloadRecord) -> float:
-        return blob.updated_at if blob.is_stored else now
-
-    measured = [blob for blob in pull.blobs if any(blob.sources[one] for one in (REGISTRY, *pull.senders))]
-    from_peers = [blob for blob in measured if 2 * blob.sources[REGISTRY] <= blob.sources.total()]
-    if not from_peers:
-        return []
-    peers_ended_at = max(map(ended_at, from_peers))
-
-    def seconds(blob: DownloadRecord) -> float:
-        # A node that gives way may not ask the registry until its peers have sent the other blobs.
-        has_waited = blob.gave_way and blob not in from_peers
-        return ended_at(blob) - (max(blob.started_at, peers_ended_at) if has_waited else blob.started_at)
-
-    slowest = max(measured, key=seconds)
-    return [peer for peer in pull.senders if slowest.sources[peer]] if slowest in from_peers else []
-
-
 def _name_of(text: str, key: Digest | TagName) -> Reference | None:
     """Return the name that a runtime would resolve: a digest replaces a tag, and alone it has no name."""
     if isinstance(key, TagName):
@@ -424,6 +428,14 @@ def images_for(machine: str, index: Manifest) -> list[IndexEntry]:
     except ConfigError:
         chosen = None
     return images[:MAX_PLATFORMS] if chosen is None else [chosen]
+
+
+def _artifact_type(manifest: Manifest | None) -> str:
+    """Return the type of an artifact that has no image's config, or "" for any other manifest."""
+    config_type = manifest.config.media_type if manifest and manifest.config else ""
+    if manifest is None or manifest.kind is not ManifestKind.ARTIFACT or config_type in IMAGE_CONFIGS:
+        return ""
+    return manifest.artifact_type or config_type
 
 
 def _if_foreign(config: bytes, machine: str) -> str:

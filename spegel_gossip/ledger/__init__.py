@@ -4,6 +4,7 @@ The swarm reads an image's size from it, and diagnostics read the rest. `node/le
 
 downloads   which source sent which bytes of each blob
 pulls       which downloads belong to which image, and how far each pull is
+waits       whether a pull waited longer for peers or for the registry
 attempts    each attempt to pull a name, who resolved it, and to which digest
 
 containerd's requests name a repository and a digest, but not their pull. Seven modules group the requests

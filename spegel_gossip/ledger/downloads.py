@@ -90,6 +90,12 @@ class DownloadRecord:
     """Why the node waited for a faster one to download the blob."""
 
     relays: list[Relay] = field(default_factory=list)
+    relayed_since: float = math.inf
+    """When the client began to wait for the first bytes that the mirror has sent."""
+
+    relayed_until: float = -math.inf
+    """When the mirror last ended a response."""
+
     unnamed: int = 0
     """Relayed bytes that are written, but that no transfer has reported yet."""
 
@@ -225,6 +231,9 @@ class Downloads:
 
     def open_relay(self, digest: Digest, start: int, stop: int) -> Relay:
         download = self._entry(digest)
+        if download.requested_at is not None:
+            since = download.requested_at if start else download.started_at
+            download.relayed_since = min(download.relayed_since, since)
         relay = Relay(download, start, stop)
         download.relays = [*download.relays, relay][-MAX_RELAYS:]
         return relay
@@ -232,6 +241,7 @@ class Downloads:
     def close_relay(self, relay: Relay, sent: int, now: float) -> None:
         relay.stop = relay.start + sent
         relay.is_open = False
+        relay.download.relayed_until = now
         self._name_senders(relay.download, now)
 
     def written(

@@ -730,7 +730,10 @@ class PullShape(TypedDict):
     """The current or latest pull of an image on this node."""
 
     state: str
-    """`arriving` (downloading), `stopped` (stalled), `unpacking` or `whole` (complete)."""
+    """`arriving` (downloading), `stopped` (stalled), `unpacking`, `failed` or `whole` (complete).
+
+    `failed` means that the downloads have ended, and containerd has stopped unpacking.
+    """
 
     seconds: float
     """The download time: from the first request to the last byte, or until now if it is unfinished."""
@@ -754,7 +757,7 @@ class PullShape(TypedDict):
     """The peers that sent data for this pull."""
 
     slowest_senders: NotRequired[list[str]]
-    """The peers that sent the blob that took longest. Empty if most of that blob came from the registry."""
+    """The peers that sent the slowest blob from peers. Empty if the pull waited longer for the registry."""
 
     trials: NotRequired[list[str]]
     """Why the pull tried the registry instead of its peers, with the outcome and the rates compared."""
@@ -799,11 +802,14 @@ class ExplainShape(TypedDict):
     other_pulls: NotRequired[list[str]]
     """The other images that this node is downloading or unpacking, oldest first. Absent if there are none.
 
-    A pull that has failed while unpacking can stay in this list for ten minutes.
+    A stalled pull is listed while containerd waits for its layer, for up to ten minutes.
     """
 
     foreign_platform: NotRequired[str]
     """The platform of a single-platform image on this node. Present only if the node has another one."""
+
+    artifact_type: NotRequired[str]
+    """The media type of an artifact that is not a container image, such as a Helm chart."""
 
     had_api_root: NotRequired[bool]
     """Whether the registry has ever responded to `GET /v2/`. A registry of static files never does."""

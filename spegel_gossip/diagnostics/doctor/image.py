@@ -134,6 +134,10 @@ def image_findings(
         yield _last_pull(explained, explained["pull"], check_registry)
     elif not causes:
         yield _next_pull(explained, check_registry)
+    if "artifact_type" in explained:
+        yield Check.IMAGE.ok(
+            f"{image} is an artifact of the type {explained['artifact_type']}, and not a container image"
+        )
     if "not_warmed" in explained:
         yield Check.IMAGE.ok(f"{image} is not warmed here: {explained['not_warmed']}")
     for holder in _complete_holders(explained):
@@ -217,6 +221,9 @@ def _last_pull(explained: ExplainShape, pull: PullShape, check_registry: CheckRe
     seconds, state, summary = pull["seconds"], pull["state"], _describe(explained, pull)
     age = pull["age"] if state == "whole" else None
     is_slow = seconds >= SLOW_SECONDS and pull["upstream"] + pull["peers"] < SLOW_RATE * seconds
+    if state == "failed":
+        cause = image_cause("unpack-failed")
+        return warning(cause, f"{cause.reason}: {summary}")
     if pull["unpacking"] >= (seconds if is_slow else SLOW_SECONDS):
         cause = image_cause("slow-unpacking", remedies=_unpacking_remedy(explained))
         return warning(cause, f"{cause.reason}: {summary}", age=age)
@@ -269,7 +276,7 @@ def _slow_relay(explained: ExplainShape, senders: list[str]) -> ImageCause:
     """
     peers = format_names(senders)
     return replace(
-        image_cause("slow-registry", peers=peers),
+        _slow_peers(explained, senders),
         reason=f"a layer came slowly through {peers}, which may still have been downloading it",
         remedy=f"check the network path to {peers}, and run `doctor {explained['image']}` there; if the "
         "layer was downloaded there for another image, check the registry of that image",
@@ -297,6 +304,8 @@ def _describe(explained: ExplainShape, pull: PullShape) -> str:
     seconds, unpacking = pull["seconds"], pull["unpacking"]
     if pull["state"] == "unpacking":
         state = f"{image} was downloaded in {seconds:.1f} s and has been unpacking for {unpacking:.0f} s"
+    elif pull["state"] == "failed":
+        state = f"{image} was downloading for {seconds:.1f} s"
     elif pull["state"] != "whole":
         state = f"{image} is not fully downloaded after {seconds:.0f} s"
     else:

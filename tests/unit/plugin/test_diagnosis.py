@@ -723,3 +723,42 @@ def test_a_pull_that_containerd_has_not_begun_waits_behind_the_running_one(own, 
     found = why([PULLING], {"other_pulls": ["registry.test/big:v1"]} | own, state=CREATING)
 
     assert ("registry.test/big:v1" in found.reason) == is_queued
+
+
+def test_an_earlier_pull_that_failed_in_unpacking_does_not_explain_a_wait_in_the_queue():
+    explained = record(-5, 1, upstream=MB, state="failed")
+    explained |= {"unfinished": NOW + 6, "other_pulls": ["registry.test/big:v1"]}
+
+    assert "while the node pulls registry.test/big:v1" in why([PULLING], explained, state=CREATING).reason
+
+
+CHART = {"artifact_type": "application/vnd.cncf.helm.config.v1+json"}
+NO_COMMAND = {"waiting": {"reason": "CreateContainerError", "message": "no spec: no command specified"}}
+NO_PROGRAM = {"terminated": {"exitCode": 128, "reason": "StartError", "message": "no such file"}}
+
+
+@pytest.mark.parametrize("events", [[PULLING, pulled(1, "1s")], [present(0)]], ids=["pulled", "present"])
+@pytest.mark.parametrize(
+    ("state", "explained", "level", "cause"),
+    [
+        (NO_COMMAND, CHART, "fail", "not-an-image"),
+        (NO_PROGRAM, CHART, "fail", "not-an-image"),
+        (NO_COMMAND, {}, "warn", ""),
+        (NO_PROGRAM, {}, "ok", ""),
+        (CRASH, CHART, "ok", ""),  # A runtime for WebAssembly can run an artifact.
+    ],
+)
+def test_an_artifact_is_at_fault_if_its_container_cannot_start(events, state, explained, level, cause):
+    found = why(events, explained, state=state)
+
+    assert (found.level, found.cause) == (level, cause)
+
+
+@pytest.mark.parametrize(("slowest", "source"), [(["n3"], "n3"), ([], "the registry")])
+def test_a_long_download_from_both_sources_names_the_longer_wait(slowest, source):
+    explained = record(20, 20, upstream=400 * MB, peers=500 * MB)
+    explained["pull"]["slowest_senders"] = slowest
+
+    assert why([PULLING, pulled(20, "20s")], explained).reason == (
+        f"downloading 900.0 MB took 20.0 s, at 45.0 MB/s, and the longest wait was for {source}"
+    )

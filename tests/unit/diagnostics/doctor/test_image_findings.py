@@ -235,6 +235,7 @@ def test_a_slow_download_that_a_peer_passed_on_names_the_peer_and_no_registry(up
         finding.image_cause.reason
         == "a layer came slowly through b, which may still have been downloading it"
     )
+    assert finding.image_cause.code == "slow-peers"
     assert "path to b, and run `doctor nginx` there" in finding.remedy
 
 

@@ -1,0 +1,34 @@
+"""`doctor IMAGE` after a pull that began at a slow peer, and ended at the registry."""
+
+import pytest
+
+from lab import images, kubelet
+from lab.process import wait_until
+from spegel_gossip.diagnostics.doctor.image import SLOW_SECONDS
+
+pytestmark = pytest.mark.matrix
+
+NODES = 2
+
+
+def test_the_slow_peer_is_blamed_although_the_registry_sent_most_of_the_layer(lab):
+    holder, node = lab.nodes
+    kubelet.enable_cri(lab.nodes)
+    lab.start_nodes()
+    name = lab.registry.push(images.image(16500, [12 * images.MIB]), "team/app", "v1")
+    assert kubelet.pull(holder, name).image_id
+    node.wait_holders(name, holder.name)
+    holder.namespace.limit_bandwidth(400, upload=1)
+
+    def record():
+        return node.admin("/explain", image=name).get("pull", {})
+
+    with kubelet.pulling(node, name) as pulling:
+        wait_until(lambda: record().get("seconds", 0) > SLOW_SECONDS, what="a slow pull", logs=[node.log])
+        holder.stop()
+        assert kubelet.outcome_of(pulling).image_id
+    wait_until(lambda: record()["state"] == "whole", what="the end of the pull", logs=[node.log])
+
+    findings = node.cli_json("doctor", name)["findings"]
+    assert record()["upstream"] > record()["peers"]
+    assert [one["image_cause"]["code"] for one in findings if "image_cause" in one] == ["slow-peers"]
