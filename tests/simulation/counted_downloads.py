@@ -14,10 +14,14 @@ def judge_counted_downloads(verdict):
         results = _results(verdict.mirrored, pulls)
         if results != _results(verdict.control, pulls):
             continue
+        has_failure = not all(map(all, results))
+        nodes = {verdict.scenario.events[position].node for position in pulls}
+        if has_failure and len(nodes) < len(pulls):
+            continue  # containerd deletes a failed pull's manifests, so timing decides which pulls share them.
         without = verdict.control.counted_downloads[repository, False]
         counted = verdict.mirrored.counted_downloads[repository, False]
         # After a failed attempt, "A test can count as a pull" in docs/internals/exceptions.md applies.
-        if all(map(all, results)):
+        if not has_failure:
             counted += verdict.mirrored.counted_downloads[repository, True]
         if counted > without:
             text = f"{repository} counts {counted} downloads, against {without} without mirrors"

@@ -147,6 +147,8 @@ class RegistryModel:
             self._only_in_caches |= {tag, built.root["digest"], built.manifest["digest"]}
         for part in (built.root, built.manifest):
             self._used_at[repository, part["digest"]] = self._wall_clock()
+            if image.held_by:  # The holders have pulled through the cache.
+                self._at_proxy.update((name, repository, part["digest"]) for name in self._settings.caches)
 
     def expire(self, unused_for):
         for (repository, digest), used_at in self._used_at.items():
