@@ -53,10 +53,10 @@ def check_daemon_settings(
     """Warn of the registry settings in daemon.json that the mirror's entry turns off. This does blocking I/O.
 
     Docker applies them only to a registry for which hosts.toml yields a single host. It reads its directory
-    whether or not anybody has pointed it at the mirror.
+    whether or not anybody has pointed it at the mirror, and for builds with either image store.
     """
     visible_file, directory = locate(daemon_file), locate(hosts_dir)
-    if visible_file is None or directory is None or _uses_classic_store(visible_file):
+    if visible_file is None or directory is None:
         return
 
     def only_server(registry: str) -> RegistryEndpoint | None:
@@ -65,10 +65,11 @@ def check_daemon_settings(
         return hosts.endpoints[0] if hosts.has_mirror and len(hosts.endpoints) == 1 else None
 
     settings = _read_settings(visible_file)
-    ignores = "Docker's containerd image store ignores"
+    effect = "this affects `docker build` from Docker 28, and all pulls with the containerd image store"
     if (mirrors := _strings(settings.get("registry-mirrors"))) and only_server(DOCKER_HUB):
         yield Check.HOSTS_WRITTEN.warn(
-            f"{ignores} registry-mirrors in {daemon_file}, because {hosts_dir} lists the mirror",
+            f"Docker ignores registry-mirrors in {daemon_file}, because {hosts_dir} lists the mirror; "
+            f"{effect}",
             f'add [host."{redact_url(mirrors[0])}"] to {hosts_dir}/{DOCKER_HUB}/hosts.toml ({_GUIDE})',
         )
     lost = [
@@ -79,8 +80,8 @@ def check_daemon_settings(
     ]
     if lost:
         yield Check.HOSTS_WRITTEN.warn(
-            f"{ignores} insecure-registries in {daemon_file} for {format_names(lost)}, because {hosts_dir} "
-            "lists the mirror",
+            f"Docker ignores insecure-registries in {daemon_file} for {format_names(lost)}, because "
+            f"{hosts_dir} lists the mirror; {effect}",
             f'write server = "http://REGISTRY" and skip_verify = true to {hosts_dir}/REGISTRY/hosts.toml for '
             f"each registry, and replace any address range in daemon.json with its registries ({_GUIDE})",
         )

@@ -48,7 +48,7 @@ INSECURE, MIRRORS = "insecure-registries", "registry-mirrors"
         ({INSECURE: ["127.0.0.0/8", "localhost:5000"]}, {"_default": OURS}, False),
         ({INSECURE: ["r.test"]}, {"_default": OURS, "r.test": f"skip_verify = true\n{OURS}"}, False),
         ({MIRRORS: ["https://site.test"]}, {"docker.io": f'{OURS}[host."site.test"]'}, False),
-        ({INSECURE: ["r.test"], "features": {"containerd-snapshotter": False}}, {"_default": OURS}, False),
+        ({INSECURE: ["r.test"], "features": {"containerd-snapshotter": False}}, {"_default": OURS}, True),
         ({INSECURE: "r.test", MIRRORS: [1]}, {"_default": OURS}, False),
     ],
 )
@@ -63,4 +63,5 @@ def test_a_setting_that_the_mirrors_entry_turns_off_is_named(tmp_path, settings,
     found = [*docker.check_daemon_settings(Address("127.0.0.1", 29500), daemon_file=file, hosts_dir=tmp_path)]
 
     assert [next(iter(settings)) in one.summary for one in found] == [True] * is_lost
+    assert all("`docker build`" in one.summary for one in found)
     assert "secret" not in str(found)
