@@ -15,7 +15,8 @@ from spegel_gossip.net.http.head import Request
 
 _CONTAINERS_IMAGE: Final = re.compile(r"(?:containers|libpod|podman|buildah|cri-o|skopeo)/", re.IGNORECASE)
 
-_CONTAINERD: Final = re.compile(r"containerd/v?([0-9]{1,4})\.([0-9]{1,4})")
+_CONTAINERD: Final = re.compile(r"(?:containerd|docker/.* containerd-client)/v?([0-9]{1,4})\.([0-9]{1,4})")
+"""Docker's containerd image store pulls with containerd's library, whose release it names."""
 
 _CONTAINERD_ACCEPTS: Final = re.compile(r"(?:\w+/[\w.+-]+, )+\*/\*")
 
@@ -71,7 +72,7 @@ class ContainerdRelease(NamedTuple):
 
     @classmethod
     def of(cls, user_agent: str) -> Self | None:
-        """Return the release in containerd's User-Agent, or None for any other client."""
+        """Return containerd's release from its own or Docker's User-Agent, or None for other clients."""
         match = _CONTAINERD.match(user_agent)
         return None if match is None else cls(int(match[1]), int(match[2]))
 

@@ -1,6 +1,6 @@
 import pytest
 
-from spegel_gossip.endpoint.clients import Client, identify, split_location
+from spegel_gossip.endpoint.clients import Client, ContainerdRelease, identify, split_location
 
 
 @pytest.mark.parametrize(
@@ -17,6 +17,19 @@ from spegel_gossip.endpoint.clients import Client, identify, split_location
 )
 def test_clients_are_identified_by_user_agent(user_agent, client):
     assert identify(user_agent) is client
+
+
+@pytest.mark.parametrize(
+    ("user_agent", "release"),
+    [
+        ("containerd/v2.1.4", (2, 1)),
+        ("docker/28.5.2 go/go1.25 os/linux containerd-client/2.1.4+unknown storage-driver/overlayfs", (2, 1)),
+        ("docker/28.5.2 go/go1.25 os/linux", None),
+        ("other/1 containerd-client/2.1.4", None),
+    ],
+)
+def test_containerds_release_is_read_from_its_own_and_dockers_user_agent(user_agent, release):
+    assert ContainerdRelease.of(user_agent) == release
 
 
 @pytest.mark.parametrize(
