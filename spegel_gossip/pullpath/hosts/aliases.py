@@ -1,8 +1,8 @@
 """Builds *aliases*: copies of a registry's settings in the folder `HOST_443_`. `nerdctl.py` says why.
 
 containerd itself reads an alias for images that spell out the port, such as `HOST:443/app`. Without the alias
-it would have asked the registry for those. So an alias always ends with the registry, even if the original
-has another `server`.
+it would have asked the mirror and then the registry for those. So an alias lists the mirror even if the
+original does not, and always ends with the registry, even if the original has another `server`.
 
 The whole file is one marked block, whose only top-level keys are `server`, `ca` and `client`. Earlier
 releases then take it for a folder that they have created, and remove it after a rollback.
@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from spegel_gossip.net.proxies import is_loopback
-from spegel_gossip.pullpath.hosts.document import UneditableFileError, as_created_folder
+from spegel_gossip.pullpath.hosts.document import ALIAS_NOTICE, UneditableFileError, as_created_folder
 from spegel_gossip.pullpath.hosts.parsing import (
     SETTING_NAMES,
     api_url,
@@ -28,9 +28,6 @@ from spegel_gossip.pullpath.hosts.parsing import (
 )
 from spegel_gossip.pullpath.hosts.plan import Folder
 from spegel_gossip.util.textfiles import lowercase_keys
-
-ALIAS_SUFFIX: Final = "_443_"
-"""containerd's other spelling of `:443`. It leaves the usual spelling to the operator's scripts."""
 
 _FILE_KEYS: Final = frozenset({"ca", "client"})
 
@@ -47,10 +44,13 @@ class AliasFile:
     """Whether it has a header or a URL with a login."""
 
 
-def alias_file(host: str, original: Folder, location: str, mirror: str) -> AliasFile | None:
+def alias_file(
+    host: str, *, original: Folder, hiding: Folder, location: str, mirror: str
+) -> AliasFile | None:
     """Return the hosts.toml of an alias, or None if the original has no settings apart from the mirror.
 
-    `location` is the original's folder, as an absolute path or relative to the alias.
+    `hiding` is the mirror's folder that the alias overrides. `location` is the original's folder, as an
+    absolute path or relative to the alias.
 
     Raises:
         ValueError: the mirror cannot read the original's settings, or cannot write them as TOML.
@@ -72,7 +72,11 @@ def alias_file(host: str, original: Folder, location: str, mirror: str) -> Alias
         root = {}
     if not root and hosts.keys() <= {mirror}:
         return None
-    lines = [f"# A copy of {_toml(location)} for nerdctl. Edit the original instead.", 'server = ""']
+    if mirror not in hosts:
+        _, _, mirrors_entry = _effective_settings(hiding)
+        hosts = mirrors_entry | hosts
+    # The notice is on two lines, because a script that edits all hosts.toml files may delete one.
+    lines = [f"# A copy of {_toml(location)} {ALIAS_NOTICE}", f'server = ""  # A copy {ALIAS_NOTICE}']
     lines += _lines(root, location)
     for url, settings in hosts.items():
         lines += [f"[host.{_toml(url)}]", *(f"  {line}" for line in _lines(settings, location))]

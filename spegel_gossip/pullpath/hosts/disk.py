@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from spegel_gossip.errors import ConfigError, Explanation, SpegelGossipError
-from spegel_gossip.pullpath.hosts.document import is_created_by_mirror
+from spegel_gossip.pullpath.hosts.document import is_alias_file, is_created_by_mirror
 from spegel_gossip.pullpath.hosts.plan import (
     MAX_EDITED_BYTES,
     TOO_LARGE,
@@ -130,7 +130,6 @@ def read_through_links(folder: Path) -> Folder:
 
 def _read_contents(folder: Path, file: Path) -> Folder:
     try:
-        # In a pod, a link to a certificate of the node may seem to lead nowhere.
         names = sorted(one.name for one in folder.iterdir() if is_file(one) or _is_unmounted_link(one))
         content = _read_file(file)
     except OSError as exc:
@@ -149,11 +148,15 @@ def _read_contents(folder: Path, file: Path) -> Folder:
         return Folder(
             skip_reason=Explanation(f"{HOSTS_FILE} is not a regular file", remedy="add the mirror by hand")
         )
-    return Folder(content, certificate_settings(names))
+    has_alias_file = is_alias_file(folder.name, content or b"")
+    return Folder(content, certificate_settings(names), has_alias_file=has_alias_file)
 
 
 def _is_unmounted_link(path: Path) -> bool:
-    return is_in_pod() and is_symlink(path) and not exists(path)
+    """In a pod, a link that leaves the hosts directory may only seem to lead nowhere."""
+    if not (is_in_pod() and is_symlink(path)) or exists(path):
+        return False
+    return not Path(os.path.realpath(path)).is_relative_to(os.path.realpath(path.parent.parent))
 
 
 def certificate_settings(names: list[str]) -> dict[str, object]:
@@ -284,6 +287,8 @@ def _copy_permissions(descriptor: int, old: os.stat_result) -> bool:
 def _remove(folder: Path, previous: bytes, *, with_folder: bool) -> None:
     if _read(folder) != previous:
         raise ConcurrentChangeError(str(folder))
+    if with_folder:
+        _remove_backups(folder)
     if with_folder and [entry.name for entry in folder.iterdir()] == [HOSTS_FILE]:
         # Rename first, because an empty folder would briefly override `_default`.
         temporary = folder.with_name(f"{_TEMPORARY_FOLDER}{folder.name}")
@@ -295,14 +300,21 @@ def _remove(folder: Path, previous: bytes, *, with_folder: bool) -> None:
         sync_directory(folder)
 
 
+def _remove_backups(folder: Path) -> None:
+    """Delete copies of the mirror's own file, as `sed -i.bak` makes. They would keep the folder in effect."""
+    for backup in folder.glob(f"{HOSTS_FILE}?*"):
+        if (content := _read_file(backup)) and _is_leftover(folder, content):
+            backup.unlink()
+
+
 def _clear(temporary: Path, folder: Path) -> None:
     """Delete the folder `temporary`, or rename it to `folder` if it contains another program's files."""
     names = {entry.name for entry in temporary.iterdir()} - {_TEMPORARY_FILE}
-    if names <= {HOSTS_FILE} and _is_leftover(_read(temporary)):
+    if names <= {HOSTS_FILE} and _is_leftover(folder, _read(temporary)):
         shutil.rmtree(temporary)
     elif not exists(folder):
         temporary.rename(folder)
 
 
-def _is_leftover(content: bytes | None) -> bool:
-    return content is None or is_created_by_mirror(content)
+def _is_leftover(folder: Path, content: bytes | None) -> bool:
+    return content is None or is_alias_file(folder.name, content) or is_created_by_mirror(content)

@@ -20,7 +20,8 @@ The edit changes containerd's behaviour in two cases:
 
 - A file has settings but no `[host]` table. Before the edit, containerd 1.6.20 uses only the folder's
   certificates, and 2.x uses only the file's settings. After the edit, both use the settings. They also use
-  the folder's certificates, unless the file names other certificates.
+  the folder's certificates, unless the file names other certificates. If one of them cannot be loaded,
+  pulls therefore fail on 2.x too.
 - A host is written as `"URL" = {...}` under `[host]`. containerd 1.6 tries that host before the mirror.
 """
 
@@ -42,6 +43,12 @@ from spegel_gossip.pullpath.hosts.tables import find_tables
 from spegel_gossip.pullpath.hosts.values import RegistryUrl
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.textfiles import TextFileError, byte_order_mark, parse_toml
+
+ALIAS_SUFFIX: Final = "_443_"
+"""containerd's other spelling of `:443`. It leaves the usual spelling to the operator's scripts."""
+
+ALIAS_NOTICE: Final = "for nerdctl. Edit the original instead."
+"""The end of a comment in every alias. Later releases recognise an alias by these words, so keep them."""
 
 _DIAL_TIMEOUT: Final = "200ms"
 
@@ -187,6 +194,11 @@ def is_created_by_mirror(content: bytes, *, with_folder: bool = True) -> bool:
         is_ours = created is CreatedFor.FOLDER or (created is CreatedFor.FILE and not with_folder)
         return is_ours and not text.strip()
     return False
+
+
+def is_alias_file(folder_name: str, content: bytes) -> bool:
+    """Return whether the mirror wrote this hosts.toml as an alias (`aliases.py`), however it was edited."""
+    return folder_name.endswith(ALIAS_SUFFIX) and ALIAS_NOTICE in _decoded_leniently(content)
 
 
 def is_first_host(content: bytes, mirror: str) -> bool:
@@ -335,7 +347,11 @@ def _body(
         lines.append(f"server = {json.dumps(server)}" if server else _DEFAULT_SERVER)
     if (is_file_ours or "host" not in existing) and not existing.keys() & {"ca", "client"}:
         # Once the file has a host, containerd uses the folder's certificates only if they are listed.
-        lines += [f"{key} = {json.dumps(value)}" for key, value in certificates.items()]
+        # It fails every pull if it cannot load a listed file, so a CA that it does not need is left out.
+        needless = {"ca"} if existing.get("skip_verify") is True else set()
+        lines += [
+            f"{key} = {json.dumps(files)}" for key, files in certificates.items() if key not in needless
+        ]
     lines.append(f"[host.{json.dumps(desired.mirror)}]")
     table = _TABLE_WITH_TIMEOUT if desired.has_dial_timeout else _TABLE
     lines += [f"  {key} = {json.dumps(value)}" for key, value in table.items()]

@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 
 from spegel_gossip.errors import ConfigError, Explanation
 from spegel_gossip.net.proxies import is_loopback
-from spegel_gossip.pullpath.hosts.aliases import ALIAS_SUFFIX, AliasFile
+from spegel_gossip.pullpath.hosts.aliases import AliasFile
 from spegel_gossip.pullpath.hosts.disk import (
     FILE_MODE,
     HOSTS_FILE,
@@ -26,9 +26,9 @@ from spegel_gossip.pullpath.hosts.disk import (
     recover,
 )
 from spegel_gossip.pullpath.hosts.document import (
+    ALIAS_SUFFIX,
     WantedMirror,
     has_markers,
-    is_created_by_mirror,
     is_first_host,
     mirror_url,
 )
@@ -111,9 +111,6 @@ class Change:
 
     def adds(self, mirror: str) -> bool:
         """Return whether containerd bypassed the URL `mirror` before this file was written."""
-        is_alias = self.file.parent.name.endswith(ALIAS_SUFFIX)
-        if is_alias and self.previous and is_created_by_mirror(self.previous):
-            return False  # An alias has followed its original, which need not list the mirror.
         return not (self.is_removed or is_first_host(self.previous or b"", mirror))
 
 
@@ -163,7 +160,10 @@ def remove_hosts(config: HostsConfig, *, marked_only: bool = False) -> tuple[lis
         return {
             path: folder
             for path, folder in seen.items()
-            if not marked_only or folder.content is None or has_markers(folder.content)
+            if not marked_only
+            or folder.content is None
+            or folder.has_alias_file
+            or has_markers(folder.content)
         }
 
     with _locked(config.hosts_dir) as directories:

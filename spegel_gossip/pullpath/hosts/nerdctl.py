@@ -4,8 +4,8 @@ nerdctl searches `DIRECTORIES` in turn. In each, it looks up a registry without 
 with containerd's function, which falls back to `_default`. A `_default` of the mirror therefore hides every
 folder without a port, and all folders of the later directory.
 
-An alias gives a registry on port 443 its settings back. Any other hidden folder is only reported, because a
-copy under its own name would apply to the kubelet's ordinary pulls too.
+An alias gives a folder without a port its settings back. Any other hidden folder is only reported, because a
+copy under its own name, or another spelling of it, would apply to the kubelet's ordinary pulls too.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from typing import Final
 
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.oci.reference import DOCKER_HUB
-from spegel_gossip.pullpath.hosts.aliases import ALIAS_SUFFIX, AliasFile, alias_file
+from spegel_gossip.pullpath.hosts.aliases import AliasFile, alias_file
 from spegel_gossip.pullpath.hosts.disk import read_folders, read_through_links
-from spegel_gossip.pullpath.hosts.document import is_created_by_mirror
+from spegel_gossip.pullpath.hosts.document import ALIAS_SUFFIX, is_created_by_mirror
 from spegel_gossip.pullpath.hosts.plan import (
     DEFAULT_FOLDER,
     Folder,
@@ -80,11 +80,17 @@ def find_hidden(mirror: str, own: Sequence[Path], seen: Mapping[Path, Folder]) -
     for registry, original, hiding in _changed_lookups(folders):
         location = f"../{original.name}" if original.parent == hiding.parent else str(original)
         try:
-            file = alias_file(registry, _readable(folders[original]), location, mirror)
+            file = alias_file(
+                registry,
+                original=_readable(folders[original]),
+                hiding=folders[hiding],
+                location=location,
+                mirror=mirror,
+            )
         except ValueError:
             hidden.append(Hidden(original, hiding))
             continue
-        if file is not None and _is_looked_up_with_port(registry):
+        if file is not None and original.name == registry and _is_looked_up_with_port(registry):
             alias = Alias(directories[hiding.parent] / f"{registry}{ALIAS_SUFFIX}", file)
             hidden.append(Hidden(original, hiding, alias))
         elif file is not None:
@@ -171,7 +177,8 @@ def _is_operators(path: Path, folder: Folder) -> bool:
 
 
 def _has_only_mirror(folder: Folder) -> bool:
-    return not folder.certificates and is_created_by_mirror(folder.content or b"", with_folder=False)
+    is_ours = folder.has_alias_file or is_created_by_mirror(folder.content or b"", with_folder=False)
+    return is_ours and not folder.certificates
 
 
 def _readable(folder: Folder) -> Folder:

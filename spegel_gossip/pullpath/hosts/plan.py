@@ -60,6 +60,9 @@ class Folder:
     skip_reason: Explanation | None = None
     """The reason why the folder's `hosts.toml` cannot be edited, or None if it can."""
 
+    has_alias_file: bool = False
+    """Whether `content` is an alias's. All of it is then the mirror's, including another program's edits."""
+
 
 @dataclass(frozen=True, slots=True)
 class WriteFile:
@@ -149,7 +152,8 @@ def hides(folder: str, later: Collection[str]) -> bool:
 
 def is_preexisting(folder: Folder) -> bool:
     """Return whether another program created a registry's folder, or put settings or certificates in it."""
-    return bool(folder.certificates) or folder.content is None or not is_created_by_mirror(folder.content)
+    is_ours = folder.has_alias_file or is_created_by_mirror(folder.content or b"")
+    return bool(folder.certificates) or not is_ours
 
 
 def _effective_folders(directories: Sequence[Path], existing: Sequence[Path]) -> list[Path]:
@@ -225,6 +229,9 @@ def plan_remove(mirror: str, seen: Mapping[Path, Folder]) -> list[FileStep]:
     for path, folder in seen.items():
         if folder.content is None:
             continue
+        if folder.has_alias_file:
+            steps.append(RemoveFile(path, folder.content, with_folder=True))
+            continue
         try:
             rest, created = remove_mirror(folder.content, mirror)
         except UneditableFileError:
@@ -290,6 +297,8 @@ def _desired_content(desired: WantedMirror, folder: Folder | None) -> bytes | Ex
         return add_mirror(None, desired, {}, is_new_folder=True)
     if folder.skip_reason:
         return folder.skip_reason
+    if folder.has_alias_file:  # The operator has taken the folder over by putting certificates into it.
+        return add_mirror(None, desired, folder.certificates, is_new_folder=True)
     content = folder.content or b""
     try:
         if len(content) > MAX_EDITED_BYTES and remove_mirror(content, desired.mirror)[1] is None:

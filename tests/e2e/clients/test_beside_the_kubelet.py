@@ -1,14 +1,17 @@
 """The quick cases of nerdctl and ctr on a Kubernetes node. test_neighbours.py has all forms and clients."""
 
 import time
+from functools import partial
 
 import pytest
 
-from e2e.clients.programs import CERTS, Ctr, Nerdctl
-from e2e.clients.site_node import OFFLINE
+from e2e.clients.programs import CERTS, DOCKER_CERTS, Ctr, Nerdctl, succeeds
+from e2e.clients.site_node import OFFLINE, SITE
+from kube.documents import code_block
 from lab.built import previous_release
 from lab.kubelet import pull
 from lab.node import PROGRAM
+from lab.process import run, wait_until
 from lab.registry import HOST
 from spegel_gossip.ledger.pulls import STALL_TIMEOUT
 
@@ -34,14 +37,74 @@ def test_nerdctl_keeps_the_sites_mirror_and_a_pod_that_spells_out_the_port_keeps
 
 
 @pytest.mark.matrix
+@pytest.mark.parametrize("folder", [HOST, f"{HOST}:443"])
+def test_settings_in_dockers_directory_leave_an_image_with_the_port_mirrored(site_node, folder):
+    place = site_node()
+    place.write(DOCKER_CERTS, folder, {"ca.crt": place.registry_ca})
+    place.install()
+    name = place.new_image(place.lab.registry, host=f"{HOST}:443")
+
+    assert pull(place.node, name).error == ""
+
+    assert place.node.metrics()["spegel_gossip_registry_requests_total"], "containerd bypasses the mirror"
+    assert "bypassing" not in place.node.cli("doctor", name)
+    assert ["nerdctl ignores" in one for one in place.problems()] == ([] if folder == HOST else [True])
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("in_place", ["-i", "-i.bak"])
+@pytest.mark.parametrize("is_from_previous_release", [False, True])
+def test_nerdctl_follows_the_original_after_sed_has_edited_all_files(
+    site_node, in_place, is_from_previous_release
+):
+    place = site_node()
+    client, new_image = Nerdctl(place.node, "2.2.2"), partial(place.new_image, place.site)
+    place.write(CERTS, HOST, {"hosts.toml": '[host."https://127.0.0.1:1"]\n'})
+    place.install(
+        environment={"PYTHONPATH": str(previous_release() / "site")} if is_from_previous_release else {}
+    )
+    place.node.kill()
+
+    run("sed", in_place, "s/127.0.0.1:1/127.0.0.1:2/", *map(str, place.path(CERTS).glob("*/hosts.toml")))
+    place.install()
+    place.write(CERTS, HOST, {"hosts.toml": f'[host."https://{SITE}"]\n'})
+
+    alias = place.path(f"{CERTS}/{HOST}_443_/hosts.toml")
+    wait_until(lambda: SITE in alias.read_text(), what="the alias to follow")
+    client.pull(new_image())
+    place.uninstall()
+    assert [path.name for path in place.path(CERTS).iterdir()] == [HOST]
+    client.pull(new_image())
+
+
+@pytest.mark.matrix
+def test_the_manuals_command_repairs_a_node_whose_mirror_was_killed_for_good(site_node, tmp_path):
+    place = site_node()
+    client, name = Nerdctl(place.node, "2.2.2"), place.new_image(place.site)
+    place.write(CERTS, HOST, {"hosts.toml": '[host."https://127.0.0.1:1"]\n'})
+    place.write(CERTS, "own.lab_443_", {"ca.crt": place.registry_ca})
+    place.install()
+    place.node.kill()
+    place.write(CERTS, HOST, {"hosts.toml": OFFLINE["kubespray offline"]})
+    assert not succeeds(client.pull, name)
+
+    command = code_block("docs/tasks/other-clients.md", "spegel-gossip folder")
+    place.node.namespace.run("sh", "-c", command.replace("/var/tmp", str(tmp_path)))  # noqa: S108 - replaced
+
+    client.pull(name)
+    assert {path.name for path in place.path(CERTS).iterdir()} == {HOST, "own.lab_443_"}
+
+
+@pytest.mark.matrix
 @pytest.mark.parametrize("runs_first", [False, True])
 def test_the_previous_release_uninstalls_the_aliases(site_node, runs_first):
     place, previous = site_node(), str(previous_release() / "site")
     place.write(CERTS, HOST, {"ca.crt": place.registry_ca})
     place.write(CERTS, "other.lab", {"hosts.toml": 'skip_verify = true\n[header]\nx = "1"\n[host."a.lab"]\n'})
+    place.write(DOCKER_CERTS, "docker.lab", {"ca.crt": place.registry_ca})
     files = place.tree()
     place.install()
-    assert len([*place.path(CERTS).glob("*_443_")]) == 2
+    assert len([*place.path(CERTS).glob("*_443_")]) == 3
     place.node.stop()
 
     if runs_first:

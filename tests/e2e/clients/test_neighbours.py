@@ -8,7 +8,7 @@ from e2e.clients.programs import CERTS, DOCKER_CERTS, Ctr, Docker, Nerdctl, succ
 from e2e.clients.site_node import FORMS, OFFLINE, SITE
 from lab.kubelet import pull
 from lab.platforms import DEPLOY
-from lab.process import wait_until
+from lab.process import CommandError, wait_until
 from lab.registry import HOST, PASSWORD, USER
 
 pytestmark = pytest.mark.matrix
@@ -120,7 +120,7 @@ def test_nerdctl_keeps_the_settings_in_dockers_directory(site_node):
     place.install()
 
     assert before["pull"]
-    assert results_of(place, client, HOST) == before
+    assert results_of(place, client, HOST) == before | {"wrong login": True}  # as the manual lists
     assert not any("nerdctl" in one for one in place.problems())
 
 
@@ -149,6 +149,34 @@ def test_nerdctl_follows_the_operator_where_config_path_is_a_link(site_node):
         folder: None,
         folder / "hosts.toml": OFFLINE["kubespray offline"].encode(),
     }
+
+
+@pytest.mark.parametrize("policy", ["fallback", "login"])
+@pytest.mark.parametrize(
+    ("trust", "repository", "alone", "beside_the_mirror"),
+    [
+        ("public", "team/app", "denied", "denied"),
+        ("unknown", "public/app", "unknown authority", "unknown authority"),
+        ("ca.crt", "team/app", "denied", "needs a valid pull secret"),
+    ],
+)
+def test_docker_reports_a_missing_login_or_ca(site_node, policy, trust, repository, alone, beside_the_mirror):
+    place = site_node(trusts_registry=trust == "public")
+    client, name = Docker(place.node), place.new_image(place.lab.registry, repository=repository)
+    if trust == "ca.crt":
+        place.write(DOCKER_CERTS, HOST, {"ca.crt": place.registry_ca})
+    client.log_out()
+
+    with client.running(place.etc):
+        with pytest.raises(CommandError, match=alone):
+            client.pull(name)
+        place.install("--containerd-namespace=moby", f"--resolve-policy=.*={policy}", hosts_dir=DOCKER_CERTS)
+        with pytest.raises(CommandError, match=beside_the_mirror):
+            client.pull(name)
+
+        if trust != "unknown":
+            client.log_in(USER, PASSWORD)
+            client.pull(name)
 
 
 @pytest.mark.parametrize("hosts_dir", [DOCKER_CERTS, f"{CERTS}:{DOCKER_CERTS}"])

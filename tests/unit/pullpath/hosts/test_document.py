@@ -197,6 +197,12 @@ def test_certificates_are_listed_when_the_file_had_no_host() -> None:
     assert tomllib.loads(put_into(SERVER_ONLY, CERTIFICATES).decode())["ca"] == ["ca.crt", "other.crt"]
 
 
+def test_no_ca_is_listed_in_a_file_that_skips_verification() -> None:
+    document = tomllib.loads(put_into("skip_verify = true\n", CERTIFICATES).decode())
+
+    assert document.keys() & CERTIFICATES.keys() == {"client"}
+
+
 @pytest.mark.parametrize("text", [COMMENTED, TALOS, 'ca = "a.crt"\n'])
 def test_certificates_that_the_file_already_ignored_stay_ignored(text: str) -> None:
     assert tomllib.loads(put_into(text, CERTIFICATES).decode()).get("ca") == tomllib.loads(text).get("ca")

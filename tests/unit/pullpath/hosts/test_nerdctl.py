@@ -2,6 +2,7 @@
 
 import shutil
 import stat
+import subprocess
 import tomllib
 from dataclasses import replace
 
@@ -50,12 +51,21 @@ def tree(own):
     return {path: path.read_bytes() if path.is_file() else None for path in own.parent.rglob("*")}
 
 
+def hosts_in(folder):
+    return list(tomllib.loads((folder / "hosts.toml").read_text())["host"].items())
+
+
+def sed(directory, *arguments):
+    subprocess.run(["sed", *arguments, *directory.glob("*/hosts.toml")], check=True)
+
+
 def alias_in(directory):
     """Return the alias's top-level settings, and its hosts after the mirror."""
     document = tomllib.loads((directory / ALIAS / "hosts.toml").read_text())
     assert document.pop("server") == ""
-    hosts = document.pop("host", {})
-    return document, [(url, table) for url, table in hosts.items() if url != MIRROR]
+    (first, _), *hosts = document.pop("host").items()
+    assert first == MIRROR
+    return document, hosts
 
 
 def warnings():
@@ -188,12 +198,94 @@ def test_a_tool_that_deletes_unknown_files_and_keeps_their_folders_does_no_harm(
         (own / name / "hosts.toml").unlink()
     if is_running:
         write_hosts(config, Settling(is_first=False).is_busy)
-        assert [url for url, _ in alias_in(own)[1]] == ["https://site.test"]
+        assert hosts_in(own / ALIAS)[-1][0] == "https://site.test"
         write_hosts(config)
         assert tree(own) == written
     remove_hosts(config)
 
     assert tree(own) == before
+
+
+@pytest.mark.parametrize("in_place", ["-i", "-i.bak"])
+@pytest.mark.parametrize(
+    "script",
+    [
+        "s/site.test/moved.test/",
+        "s/r.test/moved.test/",
+        r"/r\.test/d",
+        r'/site.pem/a [host."https://added.test"]',
+        "/site.pem/s/=//",
+    ],
+)
+@pytest.mark.parametrize("is_running", [False, True])
+def test_an_alias_stays_the_mirrors_when_a_script_edits_all_files(config, own, in_place, script, is_running):
+    put(own / "r.test/hosts.toml", SITE)
+    write_hosts(config)
+
+    sed(own, in_place, script)
+    if is_running:
+        put(own / "r.test/hosts.toml", '[host."https://later.test"]\n')
+        write_hosts(config)
+        assert alias_in(own) == ({}, [("https://later.test", {})])
+    remove_hosts(config, marked_only=True)
+
+    assert [path.name for path in own.iterdir()] == ["r.test"]
+
+
+def test_an_alias_without_its_comment_lines_is_removed(config, own):
+    put(own / "r.test/hosts.toml", SITE)
+    write_hosts(config)
+
+    sed(own, "-i", "/^#/d")
+    remove_hosts(config, marked_only=True)
+
+    assert not (own / ALIAS).exists()
+
+
+def test_an_edited_alias_of_release_0_17_is_rewritten_and_removed(config, own):
+    put(own / "r.test/hosts.toml", SITE)
+    before = tree(own)
+    old = (
+        "# >>> spegel-gossip folder 0123456789ab: `spegel-gossip hosts remove` takes these lines out again\n"
+        '# A copy of "../r.test" for nerdctl. Edit the original instead.\n'
+        'server = ""\n[host."https://edited.test"]\n# <<< spegel-gossip\n'
+    )
+    put(own / ALIAS / "hosts.toml", old)
+
+    write_hosts(config)
+    assert alias_in(own) == ({}, [("https://site.test", {"ca": "../r.test/site.pem"})])
+
+    put(own / ALIAS / "hosts.toml", old)
+    remove_hosts(config)
+    assert tree(own) == before
+
+
+@pytest.mark.parametrize(("source", "name"), [("r.test", ALIAS), ("_default", ALIAS), (ALIAS, "r.test:443")])
+def test_the_operators_edited_copy_of_a_folder_is_kept(config, own, source, name):
+    put(own / "r.test/hosts.toml", SITE)
+    write_hosts(config)
+    copy = (own / source / "hosts.toml").read_text()
+
+    put(own / name / "hosts.toml", f'{copy}[host."https://own.test"]\n')
+    put(own / name / "hosts.toml.bak", SITE)
+    write_hosts(config)
+    remove_hosts(config)
+
+    assert hosts_in(own / name)[-1] == ("https://own.test", {})
+    assert (own / name / "hosts.toml.bak").read_text() == SITE
+
+
+def test_a_certificate_makes_an_aliass_folder_the_operators(config, own):
+    put(own / "r.test/hosts.toml", SITE)
+    write_hosts(config)
+    sed(own, "-i", "s/site.test/moved.test/")
+
+    put(own / ALIAS / "ca.crt")
+    write_hosts(config)
+    assert alias_in(own) == ({"ca": ["ca.crt"]}, [])
+
+    remove_hosts(config)
+    assert [path.name for path in (own / ALIAS).iterdir()] == ["ca.crt"]
 
 
 def test_the_operators_empty_folder_for_port_443_is_respected(config, own):
@@ -243,6 +335,7 @@ def test_in_a_pod_a_link_to_an_unmounted_path_is_kept_or_reported(config, own, m
         monkeypatch.setattr(module, "is_in_pod", lambda: True)
     (own / "r.test").mkdir()
     (own / "r.test/ca.crt").symlink_to(own.with_name("unmounted"))
+    (own / "r.test/deleted.crt").symlink_to("../deleted.pem")
     (own / "linked.test").symlink_to(own.with_name("unmounted"))
 
     write_hosts(config)
@@ -252,22 +345,25 @@ def test_in_a_pod_a_link_to_an_unmounted_path_is_kept_or_reported(config, own, m
     assert [str(own / "linked.test") in one for one in warnings()] == [True]
 
 
-def test_an_original_in_dockers_directory_gets_an_alias_without_the_mirror(config, own, later):
+@pytest.mark.parametrize("is_forwarded", [False, True])
+def test_an_original_in_dockers_directory_gets_an_alias_with_the_mirror(config, own, later, is_forwarded):
     put(later / "r.test/ca.crt")
 
-    write_hosts(replace(config, search_path=(own,)))
+    write_hosts(replace(config, search_path=(own,), is_forwarded=is_forwarded))
 
     assert alias_in(own) == ({"ca": [str(later / "r.test/ca.crt")]}, [])
-    assert MIRROR not in (own / ALIAS / "hosts.toml").read_text()
+    assert hosts_in(own / ALIAS) == hosts_in(own / "_default")
+    assert warnings() == []
     assert [path.name for path in later.rglob("*")] == ["r.test", "ca.crt"]
 
 
-@pytest.mark.parametrize("name", ["r.test:5000", "docker.io", "_default"])
+@pytest.mark.parametrize("name", ["r.test:5000", "r.test:443", "r.test_443_", "docker.io", "_default"])
 def test_a_folder_that_no_alias_can_repair_is_reported_until_it_is_copied(config, own, later, name):
     put(later / name / "ca.crt")
     assert warnings() == []
 
     write_hosts(config)
+    assert [path.name for path in own.iterdir()] == ["_default"]
     (finding,) = nerdctl.check_hidden(MIRROR)
     assert f"copy {later / name} into {own}" in finding.remedy
 
