@@ -17,7 +17,8 @@ def judge_counted_downloads(verdict):
         has_failure = not all(map(all, results))
         nodes = {verdict.scenario.events[position].node for position in pulls}
         if has_failure and len(nodes) < len(pulls):
-            continue  # containerd deletes a failed pull's manifests, so timing decides which pulls share them.
+            # containerd deletes a failed pull's manifests, so timing decides which pulls share them.
+            continue
         without = verdict.control.counted_downloads[repository, False]
         counted = verdict.mirrored.counted_downloads[repository, False]
         # After a failed attempt, "A test can count as a pull" in docs/internals/exceptions.md applies.
