@@ -8,8 +8,8 @@ import pytest
 from deploy.grafana import Grafana, panels, top_level
 from deploy.prometheus import prometheus_with
 
-END = 6960
-"""The time of the queries. The samples begin at 0."""
+END = 6970
+"""The time of the queries. It lies between two samples, so that a window of a minute holds only one."""
 
 
 def histogram(name, labels=""):

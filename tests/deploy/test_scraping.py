@@ -110,3 +110,5 @@ def test_two_healthy_clusters_are_scraped_and_raise_no_warning(monitoring, targe
         for cluster, count in (("east", 2), ("west", 1)):
             grafana = Grafana(prometheus, *times, cluster=cluster)
             assert grafana.tile("Nodes") == (count, "text")
+            assert len(grafana.lines("Memory by node")) == count
+            assert list(dict(grafana.lines("Members"))["smallest view"].values())[-1] == count
