@@ -112,6 +112,11 @@ def user_agent_of(request: Request) -> str:
     return "containerd/2.3" if is_containerd else agent
 
 
+def withholds_login(request: Request) -> bool:
+    """Docker gives a mirror no login, so its pull would seem to use containerd's own."""
+    return user_agent_of(request).startswith("docker/")
+
+
 def identify(user_agent: str) -> Client:
     if is_runtime(user_agent):
         return Client.RUNTIME
