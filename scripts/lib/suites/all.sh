@@ -37,9 +37,9 @@ define_step twin-2.3 "$make containerd 2.3.7" "$suite twin 117-120 --containerd 
 define_step chaos "$make containerd 2.4.3" "$pytest tests/chaos"
 define_step deploy "$suite deploy"
 define_step browser "$suite browser"
-define_step image "$make trivy" "$make helm" "$suite image -m ''"
+define_step image "$make trivy" "$suite image -m ''"
 define_step k3s "$suite k3s tests/kube"
-define_step kubeadm-newest "$make flux" "$make argocd" "$suite kubeadm 1.37.2 -m ''"
+define_step kubeadm-newest "$make flux" "$make argocd" "$make cosign" "$suite kubeadm 1.37.2 -m ''"
 define_step kubeadm "$suite kubeadm"
 define_step kubeadm-ipv6 "$suite kubeadm --kubernetes kubeadm-ipv6"
 define_step cilium "$suite cilium"
@@ -51,6 +51,7 @@ if [ "${1:-}" = --list ]; then
 fi
 select_steps "$@"
 need_micromamba
-need_lab mkfs.btrfs=btrfs-progs mkfs.xfs=xfsprogs podman=podman buildah=buildah qemu-aarch64-static=qemu-user-static
+need_lab mkfs.btrfs=btrfs-progs mkfs.xfs=xfsprogs podman=podman buildah=buildah pipx=pipx \
+    qemu-aarch64-static=qemu-user-static
 ensure_venv
 run_steps

@@ -21,7 +21,7 @@ _CHARTS_PORT = 8090
 
 @contextmanager
 def running_flux(cluster: KubeCluster) -> Iterator[Path]:
-    """Run helm-controller, and yield its log. It gets its charts from `publish_chart`."""
+    """Run helm-controller, and yield its log. It gets its charts from the two functions below."""
     controller, charts = program("helm-controller", "flux"), cluster.directory / "charts"
     _prepare(cluster, "flux-system", controller.parent / "crds")
     charts.mkdir()
@@ -55,12 +55,29 @@ def publish_chart(cluster: KubeCluster, name: str, checkout: Path) -> None:
     version = f"{yaml.safe_load((tree / 'Chart.yaml').read_text())['version']}+{uid[-12:]}.{generation}"
     cluster.helm("package", str(tree), f"--version={version}", f"--destination={cluster.directory}/charts")
     (package,) = cluster.directory.glob(f"charts/*{version}.tgz")
-    created_at = found["metadata"]["creationTimestamp"]
+    _announce(cluster, source, package, revision=version)
+
+
+def publish_pulled_chart(cluster: KubeCluster, name: str) -> None:
+    """Do source-controller's work for an OCIRepository: pull the chart that it names, and serve it."""
+    source = ("ocirepository", name, "--namespace=flux-system")
+    spec = cluster.get(*source)["spec"]
+    tag = spec["ref"]["tag"]
+    cluster.helm("pull", spec["url"], f"--version={tag}", f"--destination={cluster.directory}/charts")
+    (package,) = cluster.directory.glob(f"charts/*-{tag}.tgz")
+    manifest = cluster.shell(f"skopeo inspect --raw docker://{spec['url'].removeprefix('oci://')}:{tag}")
+    revision = f"{tag}@sha256:{hashlib.sha256(manifest.encode()).hexdigest()}"
+    _announce(cluster, source, package, revision=revision)
+
+
+def _announce(cluster: KubeCluster, source: tuple[str, ...], package: Path, *, revision: str) -> None:
+    metadata = cluster.get(*source)["metadata"]
+    created_at, generation = metadata["creationTimestamp"], metadata["generation"]
     artifact = {
         "url": f"http://127.0.0.1:{_CHARTS_PORT}/{package.name}",
         "path": package.name,
         "digest": f"sha256:{hashlib.sha256(package.read_bytes()).hexdigest()}",
-        "revision": version,
+        "revision": revision,
         "lastUpdateTime": created_at,
     }
     ready = {

@@ -36,7 +36,7 @@ _PLATFORMS_OWN = {
 }
 """For each platform, the directories in .tools/ of the programs that its target of scripts/make provides."""
 
-_TARGETS = {"helm": f"helm3-{HELM}", "pause": "pause", "spegel": f"spegel-{SPEGEL}"}
+_TARGETS = {"helm": f"helm3-{HELM}", "pause": "pause", "spegel": f"spegel-{SPEGEL}", "cosign": "cosign/bin"}
 """The directories of the programs that have a target of their own."""
 
 _DEBIAN = {"ctr": "containerd", "etcd": "etcd-server"}
