@@ -27,6 +27,7 @@ kubectl     runs kubectl, and explains its failures
 login       runs the kubeconfig's credential plugin, once for a command
 session     one `kubectl exec`: the laptop's end
 in_pod      one `kubectl exec`: the pod's end
-turns       makes the commands in one pod take turns
+limits      which places in a pod each command may take, and for how long
+places      takes such a place, in the pod
 output      prints text, sizes and times
 """

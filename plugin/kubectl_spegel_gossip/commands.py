@@ -239,7 +239,9 @@ def _prefetch(
     values = {"--nodes": nodes, "--selected-nodes": selected, "--at-once": at_once, "--stdin-secret": secret}
     flags = [f"{flag}={value}" for flag, value in values.items() if value is not None]
     arguments = ["prefetch", *flags, *session.switches(force=force, json=as_json), "--", argument]
-    ctx.exit(session.run(target.kubectl, mirrors, arguments, stdin=logins).code)
+    # The mirror's node decides the zone, and the platform of a private image. Load must not change those.
+    may_move = nodes != "zone" and secret is None
+    ctx.exit(session.run(target.kubectl, mirrors, arguments, stdin=logins, may_move=may_move).code)
 
 
 COMMANDS: Final = (

@@ -31,11 +31,12 @@ RETRY_INTERVAL: Final = 2.0
 
 def dashboard(target: Target, *, port: int | None, default_port: int, opens: bool) -> None:
     has_started, reported = False, ""
+    request = {"forward": True, "step_of": "dashboard"}
     with _listen(port, default_port) as listener:
         url = f"http://127.0.0.1:{listener.getsockname()[1]}"
         while True:
             try:
-                with open_session(target.kubectl, target.mirrors, [], {"forward": True}) as session:
+                with open_session(target.kubectl, target.mirrors, [], request) as session:
                     print_line(f"the status page of node {session.mirror.node} is at {url} until Ctrl-C")
                     if opens and not has_started:
                         _open_browser(url)

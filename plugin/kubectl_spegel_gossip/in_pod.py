@@ -1,4 +1,4 @@
-"""The pod's end of a session. `turns` runs this file in the Python interpreter of the mirror's image.
+"""The pod's end of a session. `places` runs this file in the Python interpreter of the mirror's image.
 
 `kubectl exec` alone is not enough. Without a terminal it passes on no signal, so a command outlives Ctrl-C.
 With a terminal it mixes standard error into standard output, and takes over the keyboard. Therefore:
@@ -6,6 +6,7 @@ With a terminal it mixes standard error into standard output, and takes over the
 - The end of standard input means Ctrl-C. That also stops the command if the laptop goes away.
 - The command gets a pseudo-terminal for exactly those streams that are terminals on the laptop.
 - Output and exit status travel in frames, so the plugin can tell them from kubectl's own.
+- A session ends when its lease expires, so a stuck command or a silent laptop cannot keep a place.
 
 The file uses only the standard library, and so works with the image of every release.
 """
@@ -26,7 +27,7 @@ from contextlib import suppress
 from typing import IO, Any, Final
 
 CONTROL: Final = 0
-"""The channel for JSON messages: the wait for a turn, terminal sizes and the exit status."""
+"""The channel for JSON messages, such as the exit status. An empty frame renews the lease."""
 
 STDOUT: Final = 1
 STDERR: Final = 2
@@ -37,6 +38,9 @@ MAX_FRAME_BYTES: Final = 64 * 1024
 
 STOP_TIMEOUT: Final = 10.0
 """Seconds that an interrupted command gets to clean up before it is killed."""
+
+REPORT_TIMEOUT: Final = 2.0
+"""Seconds that a killed command's last output and exit status get to leave the pod."""
 
 CONNECT_TIMEOUT: Final = 5.0
 
@@ -109,7 +113,21 @@ def in_background(work: Callable[[], object]) -> threading.Thread:
     return thread
 
 
-def _forward(frames: Iterator[tuple[int, bytes]], writer: FrameWriter) -> None:
+def _frames_from_laptop(lease_seconds: float) -> Iterator[tuple[int, bytes]]:
+    for channel, content in read_frames(sys.stdin.buffer):
+        if channel == CONTROL and not content:
+            signal.setitimer(signal.ITIMER_REAL, lease_seconds)
+        else:
+            yield channel, content
+
+
+def _begin_lease(seconds: float, *, on_expiry: Callable[[], object]) -> None:
+    signal.signal(signal.SIGALRM, lambda *_: on_expiry())
+    signal.setitimer(signal.ITIMER_REAL, seconds)
+
+
+def _forward(lease_seconds: float, frames: Iterator[tuple[int, bytes]], writer: FrameWriter) -> None:
+    _begin_lease(lease_seconds, on_expiry=lambda: os._exit(0))
     connections = Connections(writer)
     for channel, content in frames:
         if channel != CONTROL:
@@ -163,27 +181,42 @@ def _run(
 
         return in_background(lambda: writer.copy(channel, read))
 
-    def follow_laptop() -> None:
-        for _, message in frames:
-            termios.tcsetwinsize(controller, json.loads(message)["size"])
+    def stop() -> None:
         command.send_signal(signal.SIGINT)
         time.sleep(STOP_TIMEOUT)
         command.kill()
+        # A process that waits for a hung disk does not die, and a laptop that sleeps reads no output.
+        time.sleep(REPORT_TIMEOUT)
+        os._exit(0)
 
+    def follow_laptop() -> None:
+        for _, message in frames:
+            termios.tcsetwinsize(controller, json.loads(message)["size"])
+        stop()
+
+    expired = threading.Event()
+
+    def expire() -> None:
+        if command.returncode is None:
+            expired.set()
+        in_background(stop)
+
+    _begin_lease(request["lease_seconds"], on_expiry=expire)
     copiers = [copy(channel) for channel in sources]
     in_background(follow_laptop)
     command.communicate(bytes.fromhex(request["input"]))
     for copier in copiers:
         copier.join()
     code = command.returncode if command.returncode >= 0 else 128 - command.returncode
-    writer.send_message(exit=code, answered_at=first_output_at.get(STDOUT, time.time()))
+    answered_at = first_output_at.get(STDOUT, time.time())
+    writer.send_message(exit=code, has_expired=expired.is_set(), answered_at=answered_at)
 
 
 def main(encoded_request: bytes) -> None:
-    frames, writer = read_frames(sys.stdin.buffer), FrameWriter(sys.stdout.buffer)
     request = json.loads(encoded_request)
+    frames, writer = _frames_from_laptop(request["lease_seconds"]), FrameWriter(sys.stdout.buffer)
     if "forward" in request:
-        _forward(frames, writer)
+        _forward(request["lease_seconds"], frames, writer)
     else:
         _run(sys.argv[1:], request, frames, writer)
     # A normal exit would wait for the thread that reads standard input.

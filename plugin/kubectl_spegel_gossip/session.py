@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import queue
+import random
 import subprocess
 import sys
 import tempfile
+import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Final
 
 import click
 
-from kubectl_spegel_gossip import in_pod
+from kubectl_spegel_gossip import in_pod, limits
 from kubectl_spegel_gossip.in_pod import CONTROL, STDERR, STDOUT, FrameWriter, in_background, read_frames
 from kubectl_spegel_gossip.kubectl import Json, Kubectl, error_line
 from kubectl_spegel_gossip.output import PROGRAM, print_line
@@ -32,28 +35,32 @@ START_TIMEOUT: Final = 20.0
 MAX_ATTEMPTS: Final = 3
 """How many mirrors are tried, if any mirror will do."""
 
-TURN_SECONDS: Final = 45.0
-"""Seconds after which a command that still runs lets the next one start.
+RENEWALS_PER_LEASE: Final = 12
 
-That is longer than `doctor IMAGE` takes on a busy node whose registry does not respond.
+PAUSE_PER_ATTEMPT: Final = 4.0
+"""The pause after a refused attempt, as a multiple of its duration.
+
+An attempt is a small process in the pod. However slow the node is, most waiting commands then have none.
 """
 
-LASTING_TURN_SECONDS: Final = 3.0
-"""The same for a command that may run for hours. Its turn covers only its start."""
+PAUSE_PER_WAIT: Final = 0.05
+"""The share of the wait so far that is added to the pause."""
 
-LASTING_COMMANDS: Final = frozenset({"top", "prefetch"})
-URGENT_COMMANDS: Final = frozenset({"pause", "resume", "outage"})
-"""These take no turn."""
+MAX_PAUSE: Final = 20.0
 
-WAIT_TIMEOUT: Final = 600.0
-"""Seconds that a command waits for its turn. At the limit, it fails without having run."""
+KILLED: Final = 137
+"""The exit code after SIGKILL."""
 
 CLOSE_TIMEOUT: Final = 1.0
 
 POLL_INTERVAL: Final = 0.2
 """Seconds between checks of the terminal's size."""
 
-MAX_QUEUED_FRAMES: Final = 64
+MAX_QUEUED_FRAMES: Final = 100_000
+"""Enough for a frame per line of any output, so that a pager does not make a command outlast its lease.
+
+At the limit, the command waits for the reader.
+"""
 
 TERMINAL_VARIABLES: Final = ("TERM", "COLORTERM", "NO_COLOR", "FORCE_COLOR", "COLUMNS", "LINES")
 
@@ -68,23 +75,30 @@ class SessionError(click.ClickException):
         self.summary = summary
 
 
+class CommandKilledError(SessionError):
+    """The command was killed, and the pod's end of the session has reported that."""
+
+    exit_code = KILLED
+
+
 class Session:
     """A connection to `in_pod` in a mirror's pod."""
 
-    def __init__(
-        self, kubectl: Kubectl, mirror: Mirror, argv: Sequence[str], request: Json, errors: IO[bytes]
-    ) -> None:
-        """Start kubectl, which writes its own messages to `errors`."""
+    def __init__(self, kubectl: Kubectl, mirror: Mirror, argv: Sequence[str], request: Json) -> None:
         self.mirror = mirror
+        self._command = _command_of(argv, request)
+        self._limit = _limit_of(argv, request)
         self._has_answered = False
-        self._is_waiting = False
+        self._closed = threading.Event()
         self._kubectl = kubectl
-        self._errors = errors
-        relay, encoded = Path(in_pod.__file__).read_bytes(), json.dumps(request).encode()
+        self._errors = tempfile.TemporaryFile()  # noqa: SIM115 - `close` closes it
+        relay = Path(in_pod.__file__).read_bytes()
+        encoded = json.dumps(request | {"lease_seconds": limits.LEASE_SECONDS}).encode()
         call = (
-            f"main(turn_seconds={_turn_seconds(argv)}, relay_size={len(relay)}, request_size={len(encoded)})"
+            f"main(places={self._limit.places}, max_mirror_bytes={limits.max_mirror_bytes(mirror)}, "
+            f"relay_size={len(relay)}, request_size={len(encoded)})"
         )
-        source = Path(__file__).with_name("turns.py").read_bytes() + call.encode()
+        source = Path(__file__).with_name("places.py").read_bytes() + call.encode()
         self._input = source + relay + encoded
         # The command stays in the arguments, where the cluster's audit log records it.
         remote = [PYTHON, "-ISc", f"import sys; exec(sys.stdin.buffer.read({len(source)}))", *argv]
@@ -94,7 +108,7 @@ class Session:
             [*kubectl.argv, "exec", "--stdin", *where, "--", *remote],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
-            stderr=errors,
+            stderr=self._errors,
             env=kubectl.environment(),
             start_new_session=True,
             creationflags=getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0),
@@ -104,8 +118,8 @@ class Session:
         self.writer = FrameWriter(self._stdin)
         self._frames: queue.Queue[tuple[int, bytes] | None] = queue.Queue(MAX_QUEUED_FRAMES)
 
-    def begin(self) -> None:
-        """Send the request, and wait until the pod answers."""
+    def begin(self) -> bool:
+        """Send the request, and return whether the pod has a place for the command, which then runs."""
 
         def exchange() -> None:
             with suppress(OSError, ValueError):
@@ -120,20 +134,14 @@ class Session:
         if (greeting := self.receive(START_TIMEOUT)) is None:
             raise self._failure(f"no response in {START_TIMEOUT:.0f} s")
         self._has_answered = True
-        self._is_waiting = json.loads(greeting[1])["is_waiting"]
+        is_admitted: bool = json.loads(greeting[1])["is_admitted"]
+        if is_admitted and self._limit.is_lasting:
+            in_background(self._renew_lease)
+        return is_admitted
 
-    def wait_for_turn(self) -> None:
-        if not self._is_waiting:
-            return
-        others = f"other commands in the mirror's pod on node {self.mirror.node}"
-        print_line(f"waiting for {others}", err=True)
-        deadline = time.monotonic() + WAIT_TIMEOUT
-        while self.receive(POLL_INTERVAL) is None:
-            if time.monotonic() >= deadline:
-                raise SessionError(
-                    f"gave up after waiting {WAIT_TIMEOUT:.0f} s for {others}",
-                    remedy="run fewer commands for that node at once, and try again",
-                )
+    def _renew_lease(self) -> None:
+        while not self._closed.wait(limits.LEASE_SECONDS / RENEWALS_PER_LEASE):
+            self.writer.send(CONTROL, b"")
 
     def receive(self, timeout: float) -> tuple[int, bytes] | None:
         """Return the next frame's channel and content, or None if none arrives in time."""
@@ -143,9 +151,12 @@ class Session:
             return None
         if frame is not None:
             return frame
-        self.close()
+        self._end_kubectl()
         self._errors.seek(0)
         stderr = self._errors.read().decode(errors="replace")
+        # With cgroup v2, the kernel kills the whole container, so no report comes from the pod.
+        if self._process.returncode == KILLED:
+            raise self._killed(SessionError)
         raise self._kubectl.explain(stderr) or self._failure(error_line(stderr))
 
     def _failure(self, cause: str) -> SessionError:
@@ -155,11 +166,31 @@ class Session:
             remedy=f"try again, or check it with `{PROGRAM} doctor`",
         )
 
+    def _killed(self, kind: type[SessionError]) -> SessionError:
+        return kind(
+            f"`{self._command}` was killed in the mirror's pod on node {self.mirror.node}, so the pod has "
+            "probably reached its memory limit, or was stopped",
+            remedy="try again; if that happens again, raise the chart value resources.limits.memory",
+        )
+
+    def check(self, ending: Json) -> None:
+        """Raise an error if the command did not end by itself, because it then printed no message."""
+        if ending["has_expired"]:
+            is_lasting = self._limit.is_lasting
+            cause = "this machine was silent" if is_lasting else "it had not ended"
+            raise SessionError(
+                f"`{self._command}` was stopped on node {self.mirror.node}, because {cause} for "
+                f"{limits.LEASE_SECONDS:.0f} s",
+                remedy="run it again" if is_lasting else "check the load on the node, and try again",
+            )
+        if ending["exit"] == KILLED:
+            raise self._killed(CommandKilledError)
+
     def interrupt(self) -> None:
         with suppress(OSError):
             self._stdin.close()
 
-    def close(self) -> None:
+    def _end_kubectl(self) -> None:
         self.interrupt()
         try:
             self._process.wait(CLOSE_TIMEOUT)
@@ -167,33 +198,86 @@ class Session:
             self._process.kill()
             self._process.wait()
 
-
-def _turn_seconds(argv: Sequence[str]) -> float:
-    """Return the length of a command's turn. A session without a command takes none."""
-    if not argv or argv[1] in URGENT_COMMANDS:
-        return 0.0
-    return LASTING_TURN_SECONDS if argv[1] in LASTING_COMMANDS else TURN_SECONDS
+    def close(self) -> None:
+        self._closed.set()
+        with self._errors:
+            self._end_kubectl()
 
 
-@contextmanager
+def _command_of(argv: Sequence[str], request: Json) -> str:
+    """Return the plugin's command that a session serves."""
+    return str(request.get("step_of") or argv[1])
+
+
+def _limit_of(argv: Sequence[str], request: Json) -> limits.CommandLimit:
+    return limits.limit_of(_command_of(argv, request), has_terminal=STDOUT in request.get("terminals", []))
+
+
 def open_session(
-    kubectl: Kubectl, mirrors: Sequence[Mirror], argv: Sequence[str], request: Json
-) -> Iterator[Session]:
-    """Yield a session with the first of `mirrors` that answers, once the command's turn has come."""
-    failures: list[SessionError] = []
-    for mirror in mirrors[:MAX_ATTEMPTS]:
+    kubectl: Kubectl, mirrors: Sequence[Mirror], argv: Sequence[str], request: Json, *, may_move: bool = True
+) -> closing[Session]:
+    """Start a command on the first of `mirrors` that answers, once its pod has a place for the command.
+
+    With `may_move`, another ready mirror takes the command if it has a place sooner.
+    """
+
+    def start_on(mirror: Mirror) -> Session | None:
+        session = Session(kubectl, mirror, argv, request)
         with ExitStack() as stack:
-            session = Session(kubectl, mirror, argv, request, stack.enter_context(tempfile.TemporaryFile()))
             stack.callback(session.close)
-            try:
-                session.begin()
-            except SessionError as exc:
-                failures.append(exc)
-                continue
-            session.wait_for_turn()
-            yield session
-            return
+            if not session.begin():
+                return None
+            stack.pop_all()
+        return session
+
+    failures: list[SessionError] = []
+    for index, mirror in enumerate(mirrors[:MAX_ATTEMPTS]):
+        began_at = time.monotonic()
+        try:
+            session = start_on(mirror)
+        except SessionError as exc:
+            failures.append(exc)
+            continue
+        others = [one for one in mirrors[index + 1 :] if may_move and one.is_ready]
+        timeout = math.inf if _limit_of(argv, request).is_lasting else limits.WAIT_TIMEOUT
+        return closing(
+            session or _wait_for_place(start_on, mirror, others, began_at=began_at, timeout=timeout)
+        )
     raise failures[0]
+
+
+def _wait_for_place(
+    start_on: Callable[[Mirror], Session | None],
+    busy: Mirror,
+    others: list[Mirror],
+    *,
+    began_at: float,
+    timeout: float,
+) -> Session:
+    subject = f"other commands in the mirror's pod on node {busy.node}"
+    attempted_at, is_announced = began_at, False
+    while True:
+        attempt_seconds = time.monotonic() - attempted_at
+        for other in random.sample(others, min(len(others), MAX_ATTEMPTS - 1)):
+            try:
+                if session := start_on(other):
+                    return session
+            except SessionError:
+                others.remove(other)
+        if not is_announced:
+            print_line(f"waiting for {subject}", err=True)
+            is_announced = True
+        if (waited := time.monotonic() - began_at) >= timeout:
+            raise SessionError(
+                f"gave up after waiting {timeout:.0f} s for {subject}",
+                remedy="run fewer commands for that node at once, and try again",
+            )
+        pause = min(PAUSE_PER_ATTEMPT * attempt_seconds + PAUSE_PER_WAIT * waited, MAX_PAUSE)
+        # Commands that were started together must not keep arriving together.
+        time.sleep(pause * random.uniform(0.5, 1.5))
+        attempted_at = time.monotonic()
+        if session := start_on(busy):
+            return session
 
 
 @dataclass(frozen=True)
@@ -217,11 +301,14 @@ def run(
     terminals: Sequence[int] | None = None,
     stdin: bytes = b"",
     environment: Mapping[str, str] | None = None,
+    may_move: bool = True,
+    step_of: str = "",
 ) -> Outcome:
     """Run `spegel-gossip ARGUMENTS` on a mirror, and pass its output on unless `capture` lists the channel.
 
     `terminals` lists the channels that the command takes for a terminal. By default, these are the ones that
     are passed on to a terminal. `environment` suits an option that older mirrors would reject as a flag.
+    `step_of` names the plugin's command, if it is another one, whose limits then apply.
     """
     streams = {STDOUT: sys.stdout, STDERR: sys.stderr}
     if terminals is None:
@@ -241,8 +328,9 @@ def run(
         "size": _terminal_size(),
         "environment": variables | dict(environment or {}),
         "input": stdin.hex(),
+        "step_of": step_of,
     }
-    with open_session(kubectl, mirrors, ["spegel-gossip", *arguments], request) as session:
+    with open_session(kubectl, mirrors, ["spegel-gossip", *arguments], request, may_move=may_move) as session:
         try:
             ending = _relay(session, sinks)
         except KeyboardInterrupt:
@@ -251,6 +339,7 @@ def run(
             with suppress(click.ClickException, OSError):
                 _relay(session, sinks)
             raise
+    session.check(ending)
     stdout, stderr = bytes(captured[STDOUT]), bytes(captured[STDERR])
     return Outcome(ending["exit"], stdout, stderr, session.mirror.node, ending["answered_at"])
 
@@ -260,9 +349,13 @@ def switches(**is_set: bool) -> list[str]:
     return [f"--{name}" for name, value in is_set.items() if value]
 
 
-def query(kubectl: Kubectl, mirrors: Sequence[Mirror], command: str, *arguments: str) -> tuple[Json, float]:
+def query(
+    kubectl: Kubectl, mirrors: Sequence[Mirror], command: str, *arguments: str, step_of: str = ""
+) -> tuple[Json, float]:
     """Return the output of a command with --json, and the time on its node when it answered."""
-    outcome = run(kubectl, mirrors, [command, "--json", *arguments], capture=(STDOUT, STDERR))
+    outcome = run(
+        kubectl, mirrors, [command, "--json", *arguments], capture=(STDOUT, STDERR), step_of=step_of
+    )
     try:
         return json.loads(outcome.stdout), outcome.answered_at
     except ValueError:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import difflib
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
@@ -36,6 +36,17 @@ from kubectl_spegel_gossip.target import Target
 MAX_OTHER_MIRRORS: Final = 2
 """Mirrors that are asked to test the registry for a node without one. One that has the image does not."""
 
+FRESH_SECONDS: Final = 3.0
+"""Time after the mirror's last answer at which its accounts are read again before they are shown."""
+
+MAX_SPREAD_SECONDS: Final = 30.0
+"""The same for the time between its answers about a pod's images, each of which may wait for a place."""
+
+MAX_READINGS: Final = 3
+"""How often the mirror's account is read. At the limit, the last one is shown with the pod as it was then."""
+
+_Findings = Callable[[Mirror, str, KubeletPull], Sequence[Json]]
+
 _UNFINISHED: Final = frozenset({PullState.PULLING, PullState.FAILED})
 
 
@@ -54,13 +65,9 @@ def why(target: Target, pod: str, *, as_json: bool) -> int:
             names = format_names(tainted)
             remedy = f"the startup taint is on {names}, and `{PROGRAM} doctor` says if it is overdue"
         raise click.ClickException(f"pod {name} has no node yet{cause}, so nothing was pulled: {remedy}")
-    found, events, accounts = _observe(target, found)
-    pulls, secrets = pulls_of(found, events or []), missing_pull_secrets(found, events or [])
-    diagnoses = [
-        diagnose(pull, account, node=node, read_login=partial(_login, kubectl, found, pull, secrets))
-        for pull, account in zip(pulls, accounts, strict=True)
-    ]
-    needs_image = any(pull.state in _UNFINISHED for pull in pulls)
+    found, events, accounts, diagnoses = _observe(target, found)
+    secrets = missing_pull_secrets(found, events or [])
+    needs_image = any(diagnosis.state in _UNFINISHED for diagnosis in diagnoses)
     trouble = _node_trouble(kubectl, found, events or [])
     waiting_for = trouble or ("" if needs_image else other_wait(found, events or []))
     held = _taint_wait(kubectl, found, node)
@@ -94,29 +101,44 @@ def why(target: Target, pod: str, *, as_json: bool) -> int:
     return int(any(diagnosis.level == "fail" for diagnosis in diagnoses))
 
 
-def _observe(target: Target, pod: Json) -> tuple[Json, list[Json] | None, list[MirrorAccount]]:
-    """Return the pod, its events and the mirror's account of each pull, as of about the same time.
+def _observe(
+    target: Target, pod: Json
+) -> tuple[Json, list[Json] | None, list[MirrorAccount], list[Diagnosis]]:
+    """Return the pod, its events, and the mirror's account and the diagnosis of each pull, as of about now.
 
-    The mirror can take minutes to answer on a busy node, and a pull can end meanwhile.
+    A diagnosis can wait minutes for the mirror's test of the registry, and a pull can end meanwhile. So
+    everything else is read again afterwards.
     """
     kubectl, node = target.kubectl, pod["spec"]["nodeName"]
     name, namespace = pod["metadata"]["name"], pod["metadata"]["namespace"]
     read_events = partial(
         kubectl.items_if_allowed, "events", field_selector("involvedObject.name", name), namespace=namespace
     )
+    findings = _remembered_findings(kubectl)
     events = read_events()
-    pulls = pulls_of(pod, events or [])
-    accounts = _accounts(target.on_node(node), node, pulls)
-    if not any(pull.state in _UNFINISHED for pull in pulls):
-        return pod, events, accounts
-    later = kubectl.pod(name, namespace=namespace)
-    if later is None or later["metadata"]["uid"] != pod["metadata"]["uid"]:
-        return pod, events, accounts
-    events = read_events()
-    later_pulls = pulls_of(later, events or [])
-    if [(one.image, one.state) for one in later_pulls] != [(one.image, one.state) for one in pulls]:
-        accounts = _accounts(target.on_node(node), node, later_pulls)
-    return later, events, accounts
+    readings = 0
+    while True:
+        readings += 1
+        pulls, secrets = pulls_of(pod, events or []), missing_pull_secrets(pod, events or [])
+        accounts = _accounts(target.on_node(node), node, pulls, findings)
+        read_at = time.monotonic()
+        diagnoses = [
+            diagnose(pull, account, node=node, read_login=partial(_login, kubectl, pod, pull, secrets))
+            for pull, account in zip(pulls, accounts, strict=True)
+        ]
+        is_fresh = time.monotonic() - read_at < FRESH_SECONDS and _spread(accounts) < MAX_SPREAD_SECONDS
+        may_change = any(pull.state in {*_UNFINISHED, PullState.WAITING} for pull in pulls)
+        later = kubectl.pod(name, namespace=namespace) if may_change and readings < MAX_READINGS else None
+        if later is None or later["metadata"]["uid"] != pod["metadata"]["uid"]:
+            return pod, events, accounts, diagnoses
+        pod, events = later, read_events()
+        if is_fresh and pulls_of(pod, events or []) == pulls:
+            return pod, events, accounts, diagnoses
+
+
+def _spread(accounts: Sequence[MirrorAccount]) -> float:
+    times = [account.now for account in accounts if account.explained]
+    return max(times) - min(times) if times else 0.0
 
 
 def _node_trouble(kubectl: Kubectl, pod: Json, events: Sequence[Json]) -> str:
@@ -223,14 +245,16 @@ def _similar_pods(kubectl: Kubectl, name: str, namespace: str) -> list[str]:
     return [one for one in names if one.startswith(f"{name}-")] or difflib.get_close_matches(name, names)
 
 
-def _accounts(target: Target, node: str, pulls: Sequence[KubeletPull]) -> list[MirrorAccount]:
+def _accounts(
+    target: Target, node: str, pulls: Sequence[KubeletPull], findings: _Findings
+) -> list[MirrorAccount]:
     """Return the mirror's account of each pull, or as much of it as the user's rights allow."""
     mirror = None
     try:
         mirror = _mirror_on(target, node)
         if mirror is None or mirror.started_at is None:
-            return [_without_mirror(target, mirror, pull) for pull in pulls]
-        return [_ask(target.kubectl, mirror, pull) for pull in pulls]
+            return [_without_mirror(target, mirror, pull, findings) for pull in pulls]
+        return [_ask(target.kubectl, mirror, pull, findings) for pull in pulls]
     except ForbiddenError:
         started_at = mirror.started_at if mirror else None
         return [MirrorAccount(started_at=started_at, is_forbidden=True, now=time.time())] * len(pulls)
@@ -242,13 +266,15 @@ def _mirror_on(target: Target, node: str) -> Mirror | None:
     return target.release.mirror_on(node) if is_served else None
 
 
-def _without_mirror(target: Target, mirror: Mirror | None, pull: KubeletPull) -> MirrorAccount:
+def _without_mirror(
+    target: Target, mirror: Mirror | None, pull: KubeletPull, findings: _Findings
+) -> MirrorAccount:
     """Have other nodes test the registry, since containerd reports only that it cannot reach the mirror."""
     others = [one for release in target.releases for one in release.running][:MAX_OTHER_MIRRORS]
 
     def probes() -> Sequence[Json]:
         for other in others:
-            found = _findings(target.kubectl, other, _with_tag(pull.image))
+            found = findings(other, _with_tag(pull.image), pull)
             if probed := [one for one in found if one.get("image_cause", {}).get("basis") == "probe"]:
                 return probed
         return []
@@ -262,32 +288,46 @@ def _with_tag(image: str) -> str:
     return image if ":" in image.rpartition("/")[2] else f"{image}:latest"
 
 
-def _ask(kubectl: Kubectl, mirror: Mirror, pull: KubeletPull) -> MirrorAccount:
+def _ask(kubectl: Kubectl, mirror: Mirror, pull: KubeletPull, findings: _Findings) -> MirrorAccount:
+    def explain(image: str) -> MirrorAccount:
+        try:
+            explained, now = session.query(kubectl, [mirror], "explain", "--", image, step_of="why")
+        except session.SessionError as exc:
+            # The kubelet's account is worth showing alone.
+            return MirrorAccount(absence=f"the mirror did not answer ({exc.message})", now=time.time())
+        found = partial(findings, mirror, image, pull)
+        return MirrorAccount(started_at=mirror.started_at, explained=explained, now=now, findings=found)
+
     if pull.state in {PullState.PRESENT, PullState.WAITING} and not pull.has_crashed:
         return MirrorAccount(now=time.time())
-    account = _explain(kubectl, mirror, _with_tag(pull.image))
+    account = explain(_with_tag(pull.image))
     digest = account.explained.get("tag", {}).get("digest")
     has_tag_moved = digest is not None and "@" in pull.image_id and not pull.image_id.endswith(f"@{digest}")
     if has_tag_moved and record_of(pull, account) is None:
-        by_digest = _explain(kubectl, mirror, pull.image_id)
+        by_digest = explain(pull.image_id)
         return by_digest if record_of(pull, by_digest) else account
     return account
 
 
-def _explain(kubectl: Kubectl, mirror: Mirror, image: str) -> MirrorAccount:
-    try:
-        explained, now = session.query(kubectl, [mirror], "explain", "--", image)
-    except session.SessionError as exc:
-        # The kubelet's account is worth showing alone.
-        return MirrorAccount(absence=f"the mirror did not answer ({exc.message})", now=time.time())
-    findings = partial(_findings, kubectl, mirror, image)
-    return MirrorAccount(started_at=mirror.started_at, explained=explained, now=now, findings=findings)
+def _remembered_findings(kubectl: Kubectl) -> _Findings:
+    """Return a function that runs `doctor IMAGE` once for a pull, and once more if the image has arrived."""
+    known: dict[tuple[str, str, bool], Sequence[Json]] = {}
+
+    def findings(mirror: Mirror, image: str, pull: KubeletPull) -> Sequence[Json]:
+        if (key := (mirror.node, image, pull.state in _UNFINISHED)) not in known:
+            known[key] = _findings(kubectl, mirror, image)
+        return known[key]
+
+    return findings
 
 
 def _findings(kubectl: Kubectl, mirror: Mirror, image: str) -> Sequence[Json]:
     try:
-        report, _ = session.query(kubectl, [mirror], "doctor", "--", image)
-    except (session.SessionError, ForbiddenError):
+        report, _ = session.query(kubectl, [mirror], "doctor", "--", image, step_of="why")
+    except ForbiddenError:
+        return []
+    except session.SessionError as exc:
+        print_line(f"warning: {exc.message}", err=True)
         return []
     return [one for one in report["findings"] if one["check"] == "image"]
 

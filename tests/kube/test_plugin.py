@@ -160,14 +160,18 @@ def test_ten_why_commands_at_once_leave_the_mirror_running(cluster, release, lap
     restarts = release.restarts()
 
     with ExitStack() as stack:
+        stack.enter_context(cluster.registry.namespace.silent_proxy(443))
+        stack.callback(cluster.registry.namespace.heal)
         jobs = [stack.enter_context(laptop.start("why", "crowded", "--json")) for _ in range(10)]
+        wait_until(lambda: any(job.text("stderr") for job in jobs), what="a command to wait")
+        status = laptop.run("status", "--node=n2")
         for job in jobs:
             job.process.wait(CROWD_TIMEOUT)
         results = [job.wait() for job in jobs]
 
-    assert [json.loads(one.stdout)["images"][0]["cause"] for one in results] == ["not-found"] * 10
-    assert not any("did not answer" in one.stdout for one in results)
-    assert any("waiting for other commands" in one.stderr for one in results)
+    assert (status.code, status.stderr) == (0, "")
+    assert [json.loads(one.stdout)["images"][0]["state"] for one in results] == ["failed"] * 10
+    assert not any("did not answer" in one.stdout or "warning" in one.stderr for one in results)
     assert release.restarts() == restarts
 
 

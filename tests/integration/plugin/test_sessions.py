@@ -93,9 +93,22 @@ def test_a_closed_pipe_ends_the_plugin_quietly(cluster, laptop):
 
 
 def test_a_lost_connection_is_not_taken_for_the_commands_result(cluster, laptop):
-    cluster.replace_command("import os; os.kill(os.getppid(), 9)")
+    cluster.replace_command("import os; os.kill(os.getppid(), 15)")
 
     assert laptop.run("status").sentence.startswith("lost the connection to the mirror on node n1")
+
+
+@pytest.mark.parametrize(("victim", "code"), [("os.getpid()", 137), ("os.getppid()", 1)])
+@pytest.mark.parametrize("command", ["status", "doctor --json"])
+def test_a_killed_command_says_so_and_what_to_do(cluster, plugin, command, victim, code):
+    """The kernel kills either the command alone, or every process of the container."""
+    cluster.replace_command(f"import os; os.kill({victim}, 9)")
+
+    result = plugin.run(*command.split())
+
+    assert result.code == code
+    assert result.sentence.startswith(f"`{command.split()[0]}` was killed in the mirror's pod on node n1")
+    assert result.sentence.endswith("resources.limits.memory")
 
 
 def test_another_mirror_takes_the_command_unless_the_node_was_chosen(cluster, laptop):

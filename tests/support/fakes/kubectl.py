@@ -67,14 +67,17 @@ def execute(cluster, flags, pod, argv):
             "Error from server: error dialing backend: dial tcp 10.0.0.1:10250: connect: no route to host"
         )
     # Like a container, the command gets neither the laptop's signals nor its environment.
-    environment = cluster["environment"] | {"POD": pod}
+    environment = cluster["environment"] | {"POD": pod} | cluster.get("pod_environments", {}).get(pod, {})
     if (pid := os.fork()) == 0:
         os.setsid()
+        with open(f"{cluster['pid_file']}.{os.getpid()}", "w") as file:
+            file.write(str(os.getpid()))
+        os.replace(file.name, cluster["pid_file"])  # noqa: PTH105
         os.execve(sys.executable, [sys.executable, *argv[1:]], environment)  # noqa: S606
-    with open(cluster["pid_file"], "w") as file:
-        file.write(str(pid))
     code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-    sys.exit(f"command terminated with exit code {code}" if code else 0)
+    if code := code if code >= 0 else 128 - code:
+        os.write(2, f"command terminated with exit code {code}\n".encode())
+    sys.exit(code)
 
 
 def apply_kuberc(kuberc, verb, flags):
