@@ -67,8 +67,8 @@ def test_without_the_mirror_the_cause_is_at_most_less_precise(name):
 
     found = [one.cause for one in diagnoses(name, has_mirror=False) if one.state == "failed"]
 
-    # Only the mirror knows the platform of an image whose pull has succeeded.
-    assert len(found) == (STUCK_PODS[name].content != "only arm64")
+    # Only the mirror knows the platform and the type of an image whose pull has succeeded.
+    assert len(found) == (STUCK_PODS[name].content not in {"only arm64", "chart"})
     assert set(found) <= {"not-found" if cause == "not-served" else cause, *broader}
 
 
