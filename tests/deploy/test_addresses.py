@@ -174,7 +174,7 @@ def test_the_releases_text_is_its_part_of_the_changelog(prepared):
         "https://github.com/Shop/My.mirror",
         "https://github.com/Shop/My.mirror/",
         "https://github.com/Shop/My.mirror.git/",
-        " HTTP://WWW.GitHub.com/Shop/My.mirror.git\n",
+        " HTTP://WWW.GitHub.com/Shop/My.mirror.GIT\n",
         "https://user:token@github.com/Shop/My.mirror.git",
         "github.com/Shop/My.mirror",
         "git@github.com:Shop/My.mirror.git",

@@ -46,7 +46,7 @@ def parse_repository(text: str) -> Repository:
         host, port = parts.hostname or "", parts.port
     except ValueError:
         raise refusal from None
-    path = _PATH.fullmatch(parts.path.rstrip("/").removesuffix(".git"))
+    path = _PATH.fullmatch(re.sub(r"(?i)(\.git)?/*$", "", parts.path))
     if not (path and parts.scheme in _SCHEMES and _HOST.fullmatch(host)) or re.search(r"[\s?#]", text):
         raise refusal
     if host in _GITHUB_HOSTS:
