@@ -5,8 +5,8 @@ Bytes do not show that: a pull that leaves a slow peer gets most of them from th
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable
+from functools import partial
 from typing import NamedTuple
 
 from spegel_gossip.ledger.downloads import REGISTRY, DownloadRecord
@@ -37,9 +37,11 @@ def slowest_senders(pull: PullRecord, now: float) -> list[str]:
             for_registry.append(_Wait(max(whole.began_at, peers_ended_at), whole.ended_at))
         else:
             for_registry.append(whole)
-    if _seconds(for_registry) > _seconds(for_peers.values()):
+    # A blob's record also has the requests of an earlier pull that did not finish the blob.
+    seconds = partial(_seconds, since=pull.started_at)
+    if seconds(for_registry) > seconds(for_peers.values()):
         return []
-    slowest = max(for_peers, key=lambda blob: _seconds([for_peers[blob]]))
+    slowest = max(for_peers, key=lambda blob: seconds([for_peers[blob]]))
     return [peer for peer in senders if slowest.sources[peer]]
 
 
@@ -53,9 +55,9 @@ def _wait_for_peers(blob: DownloadRecord, now: float) -> _Wait:
     return _Wait(blob.relayed_since, now if blob.is_relayed else blob.relayed_until)
 
 
-def _seconds(waits: Iterable[_Wait]) -> float:
-    """Return the time that the waits cover. Parallel downloads count once."""
-    total, covered_until = 0.0, -math.inf
+def _seconds(waits: Iterable[_Wait], *, since: float) -> float:
+    """Return the time after `since` that the waits cover. Parallel downloads count once."""
+    total, covered_until = 0.0, since
     for began_at, ended_at in sorted(waits):
         total += max(0.0, ended_at - max(began_at, covered_until))
         covered_until = max(covered_until, ended_at)

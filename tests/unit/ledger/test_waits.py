@@ -51,3 +51,15 @@ def test_a_blob_for_which_the_node_gave_way_has_not_waited_for_the_registry_mean
     pull.blobs[1].gave_way = "it is slow"
 
     assert slowest_senders(pull, now=100) == ["b"]
+
+
+@pytest.mark.parametrize(
+    ("begun", "later", "senders"),
+    [("b", REGISTRY, []), (REGISTRY, "b", ["b"])],
+    ids=["by a peer", "by the registry"],
+)
+def test_the_time_since_a_cancelled_pull_began_a_blob_is_not_this_pulls_wait(begun, later, senders):
+    pull = pull_of([(begun, 1, 0, 1), (begun, 9, 60, 61)], [(later, 99, 60, 77)])
+    pull.started_at = 60
+
+    assert slowest_senders(pull, now=100) == senders
