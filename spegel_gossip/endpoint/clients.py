@@ -113,7 +113,7 @@ def user_agent_of(request: Request) -> str:
 
 
 def withholds_login(request: Request) -> bool:
-    """Docker gives a mirror no login, so its pull would seem to use containerd's own."""
+    """Docker gives a mirror no login, so its pull would seem to use containerd's own login."""
     return user_agent_of(request).startswith("docker/")
 
 

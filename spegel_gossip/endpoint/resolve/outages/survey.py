@@ -31,9 +31,10 @@ MAX_SURVEYED: Final = 4_096
 """At the limit, the oldest repository may be probed again, or the oldest waiting survey is dropped."""
 
 SUSPICIOUS_STATUSES: Final = frozenset({400, 403, 404})
-"""A firewall such as CrowdSec bans an address that gets these for over ten paths, and forgets one in 10 s.
+"""The statuses that a firewall such as CrowdSec counts. It does not count a 401.
 
-A survey has no login, so some registries respond in this way for each private repository. A 401 is harmless.
+CrowdSec bans an address that gets these statuses for more than ten paths, and forgets one path every 10 s. A
+survey has no login, so some registries respond with one of these statuses for each private repository.
 """
 
 REFUSAL_PAUSE: Final = 30.0
@@ -47,7 +48,7 @@ class Surveyor:
     """Runs each project's surveys one at a time, and pauses after a response that a firewall counts.
 
     The repositories of a project are usually all public or all private, so a pause rarely delays a public
-    one. For the same purpose, the newest survey goes first.
+    repository. The newest survey goes first, so that it need not wait for a backlog of private repositories.
     """
 
     def __init__(self, probes: ProbeRunner, is_paused: Callable[[], bool]) -> None:
