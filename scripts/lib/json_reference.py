@@ -1,6 +1,7 @@
 """Describes the JSON documents for the manual, from the `TypedDict`s that declare them."""
 
 import ast
+import functools
 import inspect
 import itertools
 import re
@@ -44,21 +45,37 @@ _DEFINITIONS = {
 
 
 def shapes() -> list[type]:
-    """The documents that a user can request, each followed by the objects that first appear in it."""
-    public = (document for document, sources in DOCUMENTS.items() if sources)
+    """The shapes with a section: the documents that a user can request, and the shared objects."""
+    public = [document for document, sources in DOCUMENTS.items() if sources]
     found = list(dict.fromkeys(shape for document in public for shape in _shapes_in(document)))
     if unlisted := _DEFINITIONS.keys() - {*found, *DOCUMENTS}:
         raise SystemExit(f"add {unlisted} to `DOCUMENTS` in {__file__}")
-    return found
+    return [*public, *(shape for shape in found if shape not in public and not _is_nested(shape))]
 
 
 def _shapes_in(annotation: object) -> Iterator[type]:
-    parts = typing.get_args(annotation)
+    for shape in _named_in(annotation):
+        yield shape
+        for part in _fields(shape).values():
+            yield from _shapes_in(part)
+
+
+def _named_in(annotation: object) -> Iterator[type]:
     if typing.is_typeddict(annotation):
         yield annotation
-        parts = typing.get_type_hints(annotation).values()
-    for part in parts:
-        yield from _shapes_in(part)
+    for part in typing.get_args(annotation):
+        yield from _named_in(part)
+
+
+def _fields(shape: type) -> dict[str, object]:
+    return typing.get_type_hints(shape, include_extras=True)
+
+
+@functools.cache
+def _is_nested(shape: type) -> bool:
+    """Whether only one key has this shape, so that its keys are listed below that key."""
+    uses = [one for user in _DEFINITIONS for part in _fields(user).values() for one in _named_in(part)]
+    return shape not in DOCUMENTS and uses.count(shape) == 1
 
 
 def title(shape: type) -> str:
@@ -67,7 +84,8 @@ def title(shape: type) -> str:
 
 def type_text(annotation: object) -> str:
     if typing.is_typeddict(annotation):
-        return f"[{title(annotation)}](#{title(annotation).lower()})"
+        name = title(annotation)
+        return "object" if _is_nested(annotation) else f"[{name}](#{name.lower()})"
     parts = [type_text(argument) for argument in typing.get_args(annotation)]
     origin = typing.get_origin(annotation)
     if origin is typing.NotRequired:
@@ -79,11 +97,20 @@ def type_text(annotation: object) -> str:
     return " or ".join(parts) or _SCALARS[annotation]
 
 
-def keys(shape: type) -> Iterator[tuple[str, str, str]]:
-    """Yield the name, type and meaning of each key."""
+def keys(shape: type, path: str = "") -> Iterator[tuple[str, str, str]]:
+    """Yield the paths, type and meaning of the keys. Keys that differ only in name share a row."""
     meanings = _meanings(shape)
-    for key, annotation in typing.get_type_hints(shape, include_extras=True).items():
-        yield f"`{key}`", type_text(annotation), re.sub(r"\bNone\b", "null", meanings.get(key, ""))
+    rows: dict[tuple[object, str], list[str]] = {}
+    for key, annotation in _fields(shape).items():
+        rows.setdefault((annotation, meanings.get(key, "")), []).append(path + key)
+    for (annotation, meaning), paths in rows.items():
+        kind = type_text(annotation)
+        nested = next(filter(_is_nested, _named_in(annotation)), None)
+        summary, dot, details = (nested.__doc__ if nested else "").partition(".")
+        text = (meaning or summary + dot) + details
+        yield ", ".join(f"`{one}`" for one in paths), kind, re.sub(r"\bNone\b", "null", text)
+        if nested:
+            yield from keys(nested, paths[0] + ("[]." if kind.startswith("list") else "."))
 
 
 def _meanings(shape: type) -> dict[str, str]:

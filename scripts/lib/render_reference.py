@@ -152,7 +152,9 @@ def settings() -> str:
         if setting.is_many:
             flag += "…"
         default = setting.default_text or f"`{format_default(default_of(name))}`"
-        sections.append(f"### `{flag}`\n\n{setting.help}\n\nDefault: {default}.")
+        sections += [f"### `{flag}`", setting.help]
+        if default != "none":
+            sections.append(f"Default: {default}.")
     return "\n\n".join(sections)
 
 
@@ -193,17 +195,13 @@ def protocol_metrics() -> str:
     return "\n".join(f"- {name}" for name, _, _ in metric_rows(of_protocols=True))
 
 
-def json_documents() -> str:
-    documents = json_reference.DOCUMENTS.items()
-    rows = [(quoted(sources), json_reference.type_text(shape)) for shape, sources in documents if sources]
-    return table(("output of", "object"), rows)
-
-
 def json_keys() -> str:
     sections = []
     for shape in json_reference.shapes():
+        sources = json_reference.DOCUMENTS.get(shape)
+        text = inspect.cleandoc(shape.__doc__) + (f" From {quoted(sources)}." if sources else "")
         keys = table(("key", "type", "meaning"), json_reference.keys(shape))
-        sections += [f"### {json_reference.title(shape)}", inspect.cleandoc(shape.__doc__), keys]
+        sections += [f"## {json_reference.title(shape)}", text, keys]
     return "\n\n".join(sections)
 
 
@@ -276,7 +274,6 @@ TABLES = {
         settings,
         metrics,
         protocol_metrics,
-        json_documents,
         json_keys,
         causes,
         name_decisions,
