@@ -282,7 +282,7 @@ COMMANDS: Final = (
     _group(
         "outage",
         "Declare that a registry or a repository is down.\n\nDuring an outage the cluster resolves the names "
-        "of the images that it holds. The registry checks neither tags nor logins for them.",
+        "of the images that have outage cover: by default, the public images that it holds.",
         Forwarded(
             "outage start",
             "Make all nodes treat a registry as down.\n\nRun the command again to change when the outage "

@@ -44,8 +44,8 @@ def resume(as_json: bool, socket: Path) -> None:
 def outage() -> None:
     """Declare that a registry or a repository is down, if the mirror cannot see that itself.
 
-    During an outage the cluster resolves the names of the images that it holds. The registry checks neither
-    tags nor logins for them. `--resolve-policy ...=registry` still applies.
+    During an outage the cluster resolves the names of the images that have outage cover: by default, the
+    public images that it holds.
     """
 
 

@@ -68,8 +68,8 @@ class DeclarationControl:
         for outage in self._outages()["outages"]:
             scope, minutes = outage["registry"], max(1, round(outage["remaining_s"] / 60))
             yield Check.OUTAGE.warn(
-                f"an outage of {scope} is declared for another {minutes} min, {effect} the images that it "
-                f"holds from there, without checking logins; declared on {outage['declared_on']}",
+                f"an outage of {scope} is declared for another {minutes} min, {effect} that registry's "
+                f"images that have cover; declared on {outage['declared_on']}",
                 f"run `spegel-gossip outage stop {format_scope(scope)}` once the registry works",
                 cause=f"an outage of {scope} is declared",
             )

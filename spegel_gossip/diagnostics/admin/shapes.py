@@ -368,11 +368,7 @@ class PrefetchNodeShape(TypedDict):
 
     seconds: float
     problem: str
-    """Why the pull failed, or empty if it did not fail.
-
-    The values are `unknown_image`, `unauthorised`, `unsupported`, `unavailable`, `filtered`, `busy`,
-    `unreachable`, `stopped`, and `failed` for any other cause.
-    """
+    """Why the pull failed, such as `unauthorised`, or empty. docs/reference/commands.md lists the values."""
 
     detail: str
     """The error, or why a copy was not unpacked."""

@@ -146,7 +146,7 @@ class RegistryReporter:
         latest = min(runs, key=self._age)
         return Check.REGISTRY.warn(
             f"{format_names(names)} {'are' if names[1:] else 'is'} considered down ({latest.result.detail}); "
-            "the cluster serves the images that it holds, at the latest when a pod retries "
+            "the cluster serves the images that have cover, at the latest when a pod retries "
             f"(probed {self._age(latest):.0f} s ago)",
             "check the registry, and any registry behind it that these repositories mirror",
             cause=f"some repositories of {registry} are considered down",
@@ -158,7 +158,7 @@ class RegistryReporter:
         if run := max(runs, key=lambda one: one.active_at, default=None):
             yield Check.REGISTRY.warn(
                 f"{registry} is considered down behind its login ({run.failure.detail}); the cluster serves "
-                f"the images that it holds when a pod retries (tested {now - run.active_at:.0f} s ago)",
+                f"the images that have cover when a pod retries (tested {now - run.active_at:.0f} s ago)",
                 "check the registry's storage and database, and any proxy in front of it",
                 cause=f"{registry} is considered down behind its login",
             )
@@ -193,7 +193,7 @@ class RegistryReporter:
         if detail := self.outage_of(_whole(run.name)):
             return _RegistryProblem(
                 f"{name} is considered down",
-                f" ({detail}); the cluster serves the images that it holds",
+                f" ({detail}); the cluster serves the images that have cover",
                 f"check the registry; if it is up, {_FIX_PROBES}",
             )
         if result.has_unknown_hosts and run.is_awaited:
