@@ -32,8 +32,7 @@ The wire format:
 messages        the message types
 codec           encodes datagrams, with `claim_codec` for their claims
 exchange_codec  encodes push-pulls
-fields          validates decoded fields
-names           hashes member and cluster names
+names           validates and hashes member and cluster names
 
 Terms used in this package:
 

@@ -1,8 +1,7 @@
 """Encodes and decodes claims, the gossiped statements that a member is alive, suspect, dead or has left.
 
-A claim has eleven fields: name, incarnation, state, boot number, addresses, zone, version, oldest and newest
-protocol version, accuser and age. Fields added by a newer release are forwarded unchanged, because a claim
-may travel between two upgraded members through a member that runs an older release.
+Fields added by a newer release are forwarded unchanged, because a claim may travel between two upgraded
+members through a member that runs this release.
 """
 
 from __future__ import annotations
@@ -10,16 +9,18 @@ from __future__ import annotations
 import ipaddress
 import struct
 from functools import lru_cache
-from typing import Final
+from typing import Annotated, Any, Final
 
 import msgpack
+import msgspec
+from msgspec import Meta, Struct
 
 from spegel_gossip.errors import ConfigError, DecodeError
 from spegel_gossip.swim.address import Address
-from spegel_gossip.swim.claims import INCARNATION_LIMIT, Claim
-from spegel_gossip.swim.fields import U8, U16, binary, integer, listed, text
+from spegel_gossip.swim.claims import Claim
 from spegel_gossip.swim.member import MemberRecord, MemberState
-from spegel_gossip.swim.names import MAX_NAME_BYTES
+from spegel_gossip.swim.messages import Incarnation
+from spegel_gossip.swim.names import MAX_NAME_BYTES, Name, check_text
 
 MAX_TEXT_BYTES: Final = 128
 """Maximum length of a zone or version string. A Kubernetes label value has at most 63 bytes."""
@@ -33,11 +34,10 @@ MAX_APPENDED_BYTES: Final = 256
 
 Up to this size, the unknown fields are forwarded to other members. Above it, they are dropped.
 """
-DECODE_FAILURES: Final = (ValueError, TypeError, msgpack.exceptions.UnpackException)
+DECODE_FAILURES: Final = (ValueError, TypeError, RecursionError, msgpack.UnpackException, msgspec.DecodeError)
 MAX_ITEMS: Final = 64
 """Maximum length of an array or map in a message, including unknown fields."""
 
-CLAIM_FIELDS: Final = 11
 CACHED_CLAIMS: Final = 2048
 """Number of decoded membership updates to cache, because gossip delivers each about ten times."""
 CACHED_CLAIM_BYTES: Final = 512
@@ -48,6 +48,30 @@ _PORT = struct.Struct("!H")
 _ADDRESS_SIZES = {6, 18}
 _SHORT_ARRAY = 0x90
 _SHORT_ARRAY_LIMIT = 16
+
+PackedAddresses = Annotated[tuple[bytes, ...], Meta(min_length=1, max_length=MAX_ADDRESSES)]
+_WireVersion = Annotated[int, Meta(ge=0, lt=1 << 16)]
+
+
+class _WireClaim(Struct, array_like=True):
+    name: Name
+    incarnation: Incarnation
+    state: Annotated[int, Meta(ge=0, lt=1 << 8)]
+    boot: Incarnation
+    addresses: PackedAddresses
+    zone: str
+    version: str
+    wire_min: _WireVersion
+    wire_max: _WireVersion
+    accuser: str
+    age: Annotated[int, Meta(ge=0, lt=MAX_AGE)]
+
+    def __post_init__(self) -> None:
+        check_text(self.name, self.accuser, max_bytes=MAX_NAME_BYTES)
+        check_text(self.zone, self.version, max_bytes=MAX_TEXT_BYTES)
+
+
+CLAIM_FIELDS: Final = len(_WireClaim.__struct_fields__)
 
 
 def check_record(record: MemberRecord) -> None:
@@ -112,41 +136,30 @@ def claim_untrusted(data: bytes) -> Claim | None:
 
 def _parse_claim(data: bytes) -> Claim | None:
     try:
-        fields = listed(msgpack.unpackb(data, max_array_len=MAX_ITEMS, max_map_len=MAX_ITEMS))
+        return claim_of_fields(unpack(data))
     except DECODE_FAILURES as exc:
         raise DecodeError(f"malformed membership update: {exc}") from exc
-    return claim_of_fields_untrusted(fields)
 
 
 _cached_claim = lru_cache(maxsize=CACHED_CLAIMS)(_parse_claim)
 
 
-def claim_of_fields_untrusted(fields: list[object]) -> Claim | None:
-    """Like `claim_untrusted`, for fields that are already unpacked."""
-    if len(fields) < CLAIM_FIELDS:
-        raise DecodeError(
-            f"the membership update has only {len(fields)} fields, expected at least {CLAIM_FIELDS}"
-        )
-    name, incarnation, state, boot, addresses, zone, version, wire_min, wire_max, accuser, age, *rest = fields
-    if (state := integer(state, U8)) >= len(MemberState):
+def claim_of_fields(fields: list[object]) -> Claim | None:
+    """Like `claim_untrusted`, for fields that are already unpacked. It raises one of `DECODE_FAILURES`."""
+    wire = msgspec.convert(fields, _WireClaim, builtin_types=[bytes])
+    if wire.state >= len(MemberState):
         return None
     record = MemberRecord(
-        name=text(name, MAX_NAME_BYTES, least=1),
-        boot=integer(boot, INCARNATION_LIMIT),
-        addresses=addresses_untrusted(addresses),
-        zone=text(zone, MAX_TEXT_BYTES),
-        version=text(version, MAX_TEXT_BYTES),
-        wire_min=integer(wire_min, U16),
-        wire_max=integer(wire_max, U16),
-        appended=_appended(rest),
+        name=wire.name,
+        boot=wire.boot,
+        addresses=tuple(map(address_untrusted, wire.addresses)),
+        zone=wire.zone,
+        version=wire.version,
+        wire_min=wire.wire_min,
+        wire_max=wire.wire_max,
+        appended=_appended(fields[CLAIM_FIELDS:]),
     )
-    return Claim(
-        record,
-        integer(incarnation, INCARNATION_LIMIT),
-        MemberState(state),
-        text(accuser, MAX_NAME_BYTES),
-        float(integer(age, MAX_AGE)),
-    )
+    return Claim(record, wire.incarnation, MemberState(wire.state), wire.accuser, float(wire.age))
 
 
 def _appended(fields: list[object]) -> tuple[bytes, ...]:
@@ -163,16 +176,8 @@ def encode_address(address: Address) -> bytes:
     return ipaddress.ip_address(address.host).packed + _PORT.pack(address.port)
 
 
-def addresses_untrusted(raw: object) -> tuple[Address, ...]:
-    """Decode a list of 1 to MAX_ADDRESSES addresses."""
-    packed = listed(raw)
-    if not 0 < len(packed) <= MAX_ADDRESSES:
-        raise DecodeError(f"a member must have 1 to {MAX_ADDRESSES} addresses, got {len(packed)}")
-    return tuple(_address_untrusted(binary(address)) for address in packed)
-
-
 @lru_cache(maxsize=CACHED_ADDRESSES)
-def _address_untrusted(packed: bytes) -> Address:
+def address_untrusted(packed: bytes) -> Address:
     if len(packed) not in _ADDRESS_SIZES:
         raise DecodeError(
             f"an encoded member address must have 6 bytes (IPv4) or 18 bytes (IPv6), got {len(packed)}"
@@ -190,3 +195,7 @@ def _address_untrusted(packed: bytes) -> Address:
 def pack(value: object) -> bytes:
     packed: bytes = msgpack.packb(value)
     return packed
+
+
+def unpack(data: bytes) -> Any:  # noqa: ANN401 - the caller converts it to a struct
+    return msgpack.unpackb(data, max_array_len=MAX_ITEMS, max_map_len=MAX_ITEMS)

@@ -17,34 +17,38 @@ from spegel_gossip.errors import DecodeError
 from spegel_gossip.swim.claim_codec import (
     DECODE_FAILURES,
     MAX_ITEMS,
+    PackedAddresses,
     PackedClaim,
-    addresses_untrusted,
+    address_untrusted,
     array_header,
-    claim_of_fields_untrusted,
+    claim_of_fields,
     claim_untrusted,
     encode_address,
     pack,
     pack_claim,
+    unpack,
 )
 from spegel_gossip.swim.claims import Claim
-from spegel_gossip.swim.fields import field, integer, listed, text
-from spegel_gossip.swim.messages import (
-    SEQ_LIMIT,
-    Ack,
-    Message,
-    MessageKind,
-    Nack,
-    Ping,
-    PingReq,
-)
-from spegel_gossip.swim.names import MAX_NAME_BYTES
+from spegel_gossip.swim.messages import Ack, Message, MessageKind, Nack, Ping, PingReq, Seq
+from spegel_gossip.swim.names import MAX_NAME_BYTES, Name, check_text
 
 MAX_BODY_BYTES: Final = 65_507
 """Maximum size of a UDP payload."""
 MAX_MESSAGES: Final = 512
 """Number of messages at which a received datagram is rejected as too long."""
 
+
+class _WirePingReq(msgspec.Struct, array_like=True, tag=MessageKind.PING_REQ.value):
+    seq: Seq
+    target: Name
+    addresses: PackedAddresses
+
+    def __post_init__(self) -> None:
+        check_text(self.target, max_bytes=MAX_NAME_BYTES)
+
+
 _PROBE_DECODER: msgspec.msgpack.Decoder[Ping | Ack | Nack] = msgspec.msgpack.Decoder(Ping | Ack | Nack)
+_PING_REQ_DECODER = msgspec.msgpack.Decoder(_WirePingReq)
 _CLAIM_KIND = pack(MessageKind.CLAIM.value)
 _SHORT_ARRAY, _SHORT_ARRAY_LIMIT = 0x90, 0xA0
 
@@ -110,22 +114,17 @@ def _message_untrusted(data: bytes) -> Message | None:
         # Gossip delivers many copies of each claim, so use the cached decoder.
         return claim_untrusted(array_header((data[0] & 0x0F) - 1) + data[2:])
     try:
-        fields = listed(msgpack.unpackb(data, max_array_len=MAX_ITEMS, max_map_len=MAX_ITEMS))
+        match unpack(data):
+            case [MessageKind.PING | MessageKind.ACK | MessageKind.NACK, *_]:
+                return _PROBE_DECODER.decode(data)
+            case [MessageKind.PING_REQ, *_]:
+                wire = _PING_REQ_DECODER.decode(data)
+                return PingReq(wire.seq, wire.target, tuple(map(address_untrusted, wire.addresses)))
+            case [MessageKind.CLAIM, *fields]:
+                return claim_of_fields(fields)
+            case list([_, *_]):
+                return None
+            case _:
+                raise DecodeError("a gossip message must be an array that starts with its kind")
     except DECODE_FAILURES as exc:
         raise DecodeError(f"malformed gossip message: {exc}") from exc
-    match field(fields, 0):
-        case MessageKind.PING | MessageKind.ACK | MessageKind.NACK:
-            try:
-                return _PROBE_DECODER.decode(data)
-            except (msgspec.DecodeError, RecursionError) as exc:
-                raise DecodeError(f"malformed gossip message: {exc}") from exc
-        case MessageKind.PING_REQ:
-            return PingReq(
-                integer(field(fields, 1), SEQ_LIMIT),
-                text(field(fields, 2), MAX_NAME_BYTES, least=1),
-                addresses_untrusted(field(fields, 3)),
-            )
-        case MessageKind.CLAIM:
-            return claim_of_fields_untrusted(fields[1:])
-        case _:
-            return None

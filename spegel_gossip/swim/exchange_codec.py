@@ -20,9 +20,8 @@ from spegel_gossip.swim.claim_codec import (
     pack_claim,
 )
 from spegel_gossip.swim.claims import Claim
-from spegel_gossip.swim.fields import text
 from spegel_gossip.swim.messages import BucketClaims, BucketHashes, PushPullKind
-from spegel_gossip.swim.names import MAX_NAME_BYTES
+from spegel_gossip.swim.names import MAX_NAME_BYTES, Name, check_text
 
 MAX_BUCKETS: Final = 1024
 MAX_PUSH_PULL_CLAIMS: Final = 32_768
@@ -41,10 +40,13 @@ class _Hashes(Struct, array_like=True, tag=PushPullKind.HASHES.value):
 class EncodedClaims(Struct, array_like=True, tag=PushPullKind.CLAIMS.value):
     """A `BucketClaims` whose claims are decoded only on iteration, because a large table takes long."""
 
-    name: str
+    name: Name
     bucket_count: Annotated[int, Meta(ge=0, le=MAX_BUCKETS)]
     buckets: Annotated[tuple[int, ...], Meta(max_length=MAX_BUCKETS)]
     claims: Annotated[list[Raw], Meta(max_length=MAX_PUSH_PULL_CLAIMS)]
+
+    def __post_init__(self) -> None:
+        check_text(self.name, max_bytes=MAX_NAME_BYTES)
 
     def __iter__(self) -> Iterator[Claim]:
         """Yield the table entries, skipping any whose member state this release does not know."""
@@ -89,7 +91,6 @@ def read_push_pull_untrusted(body: bytes) -> BucketHashes | EncodedClaims:
         raise DecodeError(f"malformed membership table exchange: {exc}") from exc
     if isinstance(read, _Hashes):
         return _bucket_hashes_untrusted(read.hashes)
-    text(read.name, MAX_NAME_BYTES, least=1)
     count = read.bucket_count
     if count & (count - 1) or len(read.buckets) > count or not all(0 <= one < count for one in read.buckets):
         raise DecodeError(f"malformed membership table exchange: invalid list of {count} hash buckets")

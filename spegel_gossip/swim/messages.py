@@ -18,8 +18,8 @@ SEQ_LIMIT: Final = 1 << 32
 TIME_LIMIT: Final = 1 << 53
 """Upper bound of millisecond timestamps. A float represents every smaller integer exactly."""
 
-_Seq = Annotated[int, Meta(ge=0, lt=SEQ_LIMIT)]
-_Incarnation = Annotated[int, Meta(ge=0, lt=INCARNATION_LIMIT)]
+Seq = Annotated[int, Meta(ge=0, lt=SEQ_LIMIT)]
+Incarnation = Annotated[int, Meta(ge=0, lt=INCARNATION_LIMIT)]
 _Note = Annotated[bytes, Meta(max_length=MAX_NOTE_BYTES)]
 
 
@@ -36,8 +36,8 @@ class MessageKind(IntEnum):
 class Ping(Struct, array_like=True, frozen=True, tag=MessageKind.PING.value):
     """A direct probe of a member. The target's name is in the enclosing datagram, not in this message."""
 
-    seq: _Seq
-    incarnation: _Incarnation
+    seq: Seq
+    incarnation: Incarnation
     """The sender's SWIM incarnation number, which is the version of its membership entry.
 
     If the recipient has a different version of that entry, the two synchronise their membership tables.
@@ -52,8 +52,8 @@ class Ack(Struct, array_like=True, frozen=True, tag=MessageKind.ACK.value):
     If another member relays the ack for an indirect probe, the other fields describe the relaying member.
     """
 
-    seq: _Seq
-    incarnation: _Incarnation
+    seq: Seq
+    incarnation: Incarnation
     note: _Note = b""
     time_ms: Annotated[int, Meta(ge=0, lt=TIME_LIMIT)] = 0
     """The sender's Unix time in milliseconds, or 0 if not sent."""
@@ -62,7 +62,7 @@ class Ack(Struct, array_like=True, frozen=True, tag=MessageKind.ACK.value):
 class Nack(Struct, array_like=True, frozen=True, tag=MessageKind.NACK.value):
     """The reply to a `PingReq` whose target has not acked. It shows that the requester's network works."""
 
-    seq: _Seq
+    seq: Seq
 
 
 @dataclass(frozen=True, slots=True)
