@@ -28,8 +28,8 @@ from spegel_gossip.admission.callers import (
     status_refusal,
 )
 from spegel_gossip.endpoint.clients import ContainerdRelease, user_agent_of
-from spegel_gossip.endpoint.decline import MESSAGE_SCHEME
-from spegel_gossip.endpoint.responses import escape_message
+from spegel_gossip.endpoint.decline import name_error
+from spegel_gossip.endpoint.responses import Kind, RegistryResponse, ResponseOutcome
 from spegel_gossip.interfaces.pulling import ImagePuller, PullFailedError
 from spegel_gossip.net.callers import CallerLookup
 from spegel_gossip.net.http.connection import Exchange
@@ -199,7 +199,7 @@ async def _refuse(exchange: Exchange, refusal: Refusal) -> None:
     """Send a refusal. A runtime then falls back to the registry.
 
     If that fails too, the runtime should report the registry's error. So its request for a name gets the
-    error that hides least (`decline.py`). `Decliner` is not used, because it learns from each request.
+    error that hides least. `Decliner` is not used, because it learns from each request.
     """
     message = (
         f"the mirror serves only root on its own node, outside any pod, and this request comes from "
@@ -211,7 +211,7 @@ async def _refuse(exchange: Exchange, refusal: Refusal) -> None:
         await exchange.respond(
             403, {"Content-Type": "application/json"}, body, reason=f"Forbidden: {message}"
         )
-    elif containerd.ranks_errors:
-        await exchange.respond(307, {"Location": f"{MESSAGE_SCHEME}:{escape_message(message)}"})
     else:
-        await exchange.respond(404)
+        miss = RegistryResponse(Kind.MANIFEST, 403, {}, b"", ResponseOutcome.MISS, message)
+        error = name_error(miss, containerd)
+        await exchange.respond(error.status, error.headers)
