@@ -22,7 +22,6 @@ from __future__ import annotations
 
 from typing import Annotated, TypeVar
 
-import msgpack
 import msgspec
 
 from spegel_gossip.errors import DecodeError, SpegelGossipError
@@ -47,12 +46,11 @@ class WireStruct(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 def encode(message: object) -> bytes:
+    """Encode a message. Text that comes from outside must have passed `without_surrogates`."""
     try:
         return msgspec.msgpack.encode(message)
-    except (UnicodeEncodeError, OverflowError):
-        values = _capped(msgspec.to_builtins(message, builtin_types=[bytes]))
-        # Error messages quote file names, which need not be valid UTF-8.
-        return bytes(msgpack.packb(values, unicode_errors="replace"))
+    except OverflowError:
+        return msgspec.msgpack.encode(_capped(msgspec.to_builtins(message, builtin_types=[bytes])))
 
 
 def _capped(value: object) -> object:

@@ -25,6 +25,7 @@ from spegel_gossip.node.assembly import Parts
 from spegel_gossip.node.diagnosis import make_early_pulls
 from spegel_gossip.util.chart_values import with_chart_values
 from spegel_gossip.util.findings import Finding, Level
+from spegel_gossip.util.strings import without_surrogates
 
 REFRESH_TIMEOUT = 2.2
 """Seconds for rerunning the health checks at another node's request, which must not time out."""
@@ -62,7 +63,7 @@ class Reporter:
         live = {member.name for member in parts.gossip.members() if member.is_live}
         probe_age = parts.resolver.report.last_probe_age()
         report = StatusReport(
-            findings=tuple(map(_reported, parts.diagnosis.findings())),
+            findings=tuple(map(reported_finding, parts.diagnosis.findings())),
             registry_bytes=self.traffic.own.upstream,
             peer_bytes=self.traffic.own.peers,
             registries_down=tuple(parts.resolver.report.considered_down()),
@@ -119,7 +120,9 @@ def make_cluster_view(parts: Parts, reporter: Reporter) -> ClusterView:
     )
 
 
-def _reported(finding: Finding) -> ReportedFinding:
+def reported_finding(finding: Finding) -> ReportedFinding:
+    if finding.level is Level.OK:
+        return ReportedFinding(finding.check.value, finding.level.value)
     remedy = with_chart_values(finding.remedy, problem=finding.summary)
-    details = () if finding.level is Level.OK else (finding.cause, finding.summary, remedy, finding.about)
-    return ReportedFinding(finding.check.value, finding.level.value, *details)
+    cause, summary, remedy = map(without_surrogates, (finding.cause, finding.summary, remedy))
+    return ReportedFinding(finding.check.value, finding.level.value, cause, summary, remedy, finding.about)

@@ -18,7 +18,7 @@ from spegel_gossip.oci import media_type as types
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidDigestError, InvalidManifestError
-from spegel_gossip.util.strings import shared
+from spegel_gossip.util.strings import shared, without_surrogates
 
 MAX_MANIFEST_BYTES = 4 * 1024 * 1024
 """The maximum manifest size. distribution-spec recommends 4 MiB, and containerd reads at most 8 MiB."""
@@ -287,7 +287,7 @@ def _list(document: Mapping[str, Any], key: str) -> list[Any]:
 def _media_type(value: object) -> str:
     if not isinstance(value, str) or len(value) > MAX_MEDIA_TYPE_LENGTH:
         raise InvalidManifestError("a media type in the manifest is not a string, or is too long")
-    return shared(value)
+    return shared(without_surrogates(value))
 
 
 def _text(document: Mapping[str, Any], key: str) -> str:
@@ -296,4 +296,4 @@ def _text(document: Mapping[str, Any], key: str) -> str:
         return ""
     if not isinstance(value, str) or len(value) > MAX_MEDIA_TYPE_LENGTH:
         raise InvalidManifestError(f"the manifest field {key} is not a string, or is too long")
-    return value
+    return without_surrogates(value)

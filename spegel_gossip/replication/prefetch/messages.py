@@ -16,6 +16,7 @@ from spegel_gossip.interfaces.messages import Unsigned, WireStruct
 from spegel_gossip.interfaces.pulling import MAX_DETAIL, PullProblem
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
+from spegel_gossip.util.strings import without_surrogates
 
 PULL_PATH: Final = "/prefetch/pull"
 
@@ -96,7 +97,7 @@ class PullStatus(WireStruct, frozen=True, kw_only=True):
     detail: str = ""
 
     def __post_init__(self) -> None:
-        force_setattr(self, "detail", self.detail[:MAX_STATUS_DETAIL])
+        force_setattr(self, "detail", without_surrogates(self.detail[:MAX_STATUS_DETAIL]))
 
     @classmethod
     def failed(cls, problem: PullProblem, detail: str) -> Self:

@@ -21,6 +21,9 @@ from spegel_gossip.oci.reference import Reference
 
 OFFER_PATH: Final = "/spares/offer"
 
+_MAX_TIME_MS: Final = 2**63
+"""A later time could be rounded up to one that no message can pass on."""
+
 
 class Reply(IntEnum):
     """The HTTP status with which a peer responds when asked to store an extra copy of an image."""
@@ -69,7 +72,8 @@ class WireImage(WireStruct, frozen=True):
             )
         except (InvalidDigestError, InvalidReferenceError) as exc:
             raise DecodeError(f"malformed description of an image: {exc}") from exc
-        return Image(name=name, manifests=manifests, parts=parts, updated_at=self.updated_at_ms / 1000)
+        updated_at = min(self.updated_at_ms, _MAX_TIME_MS) / 1000
+        return Image(name=name, manifests=manifests, parts=parts, updated_at=updated_at)
 
 
 def encode_offer(image: Image) -> bytes:

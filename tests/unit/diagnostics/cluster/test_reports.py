@@ -81,12 +81,10 @@ def test_appended_fields_are_ignored(extra):
     assert reports.decode_images_untrusted(images) == IMAGES
 
 
-def test_a_file_name_that_is_not_utf_8_and_an_unknown_level_are_replaced():
-    report = reports.StatusReport((reports.ReportedFinding("disk", "later", summary="/var/\udcff"),))
+def test_an_unknown_level_is_a_warning():
+    report = reports.StatusReport((reports.ReportedFinding("disk", "later"),))
 
-    [finding] = reports.decode_status_untrusted(encode(report)).findings
-
-    assert (finding.level, finding.summary) == ("warn", "/var/?")
+    assert reports.decode_status_untrusted(encode(report)).findings[0].level == "warn"
 
 
 @given(st.integers(0, 50), st.binary(max_size=3))
