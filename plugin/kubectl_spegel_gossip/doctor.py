@@ -269,10 +269,9 @@ def _check_cluster(target: Target, flags: Sequence[str], *, as_json: bool) -> in
         outcome = session.run(
             target.kubectl,
             _askable(target),
-            arguments,
+            [*arguments, f"--verdict-mark={_VERDICT_MARK}"],
             capture=[STDOUT],
             terminals=terminals,
-            environment={"SPEGEL_GOSSIP_DOCTOR_VERDICT_MARK": _VERDICT_MARK},
         )
     except session.SessionError as exc:
         print_level("fail", exc.message)

@@ -37,9 +37,9 @@ def test_doctor_adds_the_pods_to_the_report_and_gives_one_verdict(cluster, plugi
 
 
 def test_doctor_replaces_exactly_the_mirrors_verdict(cluster, plugin):
-    ending = "os.environ['SPEGEL_GOSSIP_DOCTOR_VERDICT_MARK'], 'a verdict', 'of two lines'"
+    ending = "sys.argv[-1].removeprefix('--verdict-mark='), 'a verdict', 'of two lines'"
     cluster.set(pods=[mirror_pod("n1"), mirror_pod("n2", **CRASHING)])
-    cluster.replace_command(f"import os; print('the checks', 'the speed', {ending}, sep='\\n')")
+    cluster.replace_command(f"import sys; print('the checks', 'the speed', {ending}, sep='\\n')")
 
     assert plugin.run("doctor").stdout.startswith("the checks\nthe speed\n\nFAIL  pods:")
 
