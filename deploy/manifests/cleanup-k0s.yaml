@@ -204,9 +204,8 @@ spec:
             - "--hosts-dir=/etc/k0s/containerd.d/certs.d"
             - --registry-listen=127.0.0.1:29500
             - "--state-dir=/var/lib/spegel-gossip"
+            - --remove-content
           env:
-            - name: SPEGEL_GOSSIP_REMOVE_CONTENT
-              value: "true"
             - name: SPEGEL_GOSSIP_CLEANUP_AFTER
               value: "spegel-gossip/spegel-gossip"
             # If a quota has no room for the last Job's pod, one of these pods does its work.

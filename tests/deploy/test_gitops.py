@@ -104,8 +104,7 @@ def test_the_examples_render_the_chart(render, tmp_path):
 
 def test_only_a_cleanup_while_installed_keeps_a_pause(render):
     def keeps(*options):
-        variables = cleanup_pod(render(*options, plain=True))["containers"][0]["env"]
-        return {"name": "SPEGEL_GOSSIP_CLEANUP_KEEP_DECLARATIONS", "value": "true"} in variables
+        return "--keep-declarations" in cleanup_pod(render(*options, plain=True))["containers"][0]["args"]
 
     assert (keeps(), keeps("--set=cleanup.whileInstalled=true")) == (False, True)
 

@@ -70,9 +70,7 @@ def test_an_address_without_a_prefix_is_no_network_of_nodes(render):
         host_policy(render, "cilium.nodeCIDRs", ["10.0.0.1"])
 
 
-@pytest.mark.parametrize(
-    ("value", "hooks"), [("true", ["post-delete"]), ("null", ["post-delete"]), ("false", [])]
-)
+@pytest.mark.parametrize(("value", "hooks"), [("true", ["post-delete"]), ("false", [])])
 def test_the_cleanup_brings_its_own_policy_also_on_the_host_network(render, value, hooks):
     policies = [
         one for one in render(f"--set=cleanup.networkPolicy={value}") if one["kind"] == "NetworkPolicy"

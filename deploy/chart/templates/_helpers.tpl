@@ -49,13 +49,8 @@ labels for this object), commonLabels, the chart's standard labels.
 {{- end }}
 {{- end }}
 
-{{/* `helm upgrade --reuse-values` omits the defaults of newer values, so templates read those with `dig`. */}}
-{{- define "spegel-gossip.serviceAccountIsOurs" -}}
-{{- if dig "create" true .Values.serviceAccount }}yes{{ end }}
-{{- end }}
-
 {{- define "spegel-gossip.serviceAccountName" -}}
-{{- default (include "spegel-gossip.serviceAccountIsOurs" . | empty | not | ternary (include "spegel-gossip.fullname" .) "default") .Values.serviceAccount.name }}
+{{- default (.Values.serviceAccount.create | empty | not | ternary (include "spegel-gossip.fullname" .) "default") .Values.serviceAccount.name }}
 {{- end }}
 
 {{- define "spegel-gossip.secretName" -}}

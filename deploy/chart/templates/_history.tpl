@@ -56,12 +56,7 @@ initContainers:
   - name: {{ $name }}
     image: {{ include "spegel-gossip.image" $root | quote }}
     imagePullPolicy: {{ $root.Values.image.pullPolicy | quote }}
-    args: [hosts, remove, {{ printf "--hosts-dir=%s" $path | quote }}]
-    env:
-      - name: SPEGEL_GOSSIP_HOSTS_LENIENT
-        value: "true"
-      - name: SPEGEL_GOSSIP_HOSTS_MARKED_ONLY
-        value: "true"
+    args: [hosts, remove, --lenient, --marked-only, {{ printf "--hosts-dir=%s" $path | quote }}]
     resources:
       {{- toYaml $root.Values.resources | nindent 6 }}
     securityContext:

@@ -117,7 +117,7 @@ template:
 
 {{/* Real hooks cannot rely on the user's ServiceAccount, which an umbrella chart has deleted by then. */}}
 {{- define "spegel-gossip.cleanupAccount" -}}
-{{- if include "spegel-gossip.serviceAccountIsOurs" . }}{{ include "spegel-gossip.fullname" . }}-cleanup
+{{- if .Values.serviceAccount.create }}{{ include "spegel-gossip.fullname" . }}-cleanup
 {{- else if include "spegel-gossip.isPlainRender" . }}{{ include "spegel-gossip.serviceAccountName" . }}
 {{- else }}default
 {{- end }}

@@ -27,7 +27,7 @@ spec:
   {{- . | nindent 2 }}
 ---
 {{- end }}
-{{- if dig "networkPolicy" true .Values.cleanup }}
+{{- if .Values.cleanup.networkPolicy }}
 # In a namespace that denies all traffic by default, the Job would otherwise not learn that the nodes are clean.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -54,7 +54,7 @@ spec:
 ---
 {{- end }}
 {{- if $awaitsDeletion }}
-{{- if include "spegel-gossip.serviceAccountIsOurs" . }}
+{{- if .Values.serviceAccount.create }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -156,13 +156,12 @@ spec:
             - node
             - --answer=[$(ADDRESS)]:{{ .Values.service.cleanup.port }}
             {{- include "spegel-gossip.cleanupArgs" . | trim | nindent 12 }}
-          env:
-            - name: SPEGEL_GOSSIP_REMOVE_CONTENT
-              value: "true"
+            - --remove-content
             {{- if .Values.cleanup.whileInstalled }}
-            - name: SPEGEL_GOSSIP_CLEANUP_KEEP_DECLARATIONS
-              value: "true"
-            {{- else }}
+            - --keep-declarations
+            {{- end }}
+          env:
+            {{- if not .Values.cleanup.whileInstalled }}
             - name: SPEGEL_GOSSIP_CLEANUP_AFTER
               {{- if $isPlain }}
               value: {{ printf "%s/%s" $namespace (include "spegel-gossip.fullname" .) | quote }}

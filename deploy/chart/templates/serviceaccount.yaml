@@ -1,5 +1,5 @@
 {{- include "spegel-gossip.restoreSections" . -}}
-{{- if include "spegel-gossip.serviceAccountIsOurs" . }}
+{{- if .Values.serviceAccount.create }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:

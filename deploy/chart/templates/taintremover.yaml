@@ -111,9 +111,9 @@ spec:
             - {{ printf "--taint=%s" $taint | quote }}
             - {{ printf "--name=%s" $name | quote }}
             - {{ printf "--namespace=%s" $namespace | quote }}
+            - {{ printf "--daemonset=%s" (include "spegel-gossip.fullname" .) | quote }}
+          {{- if or .Values.startupTaint.timeoutSeconds .Values.extraEnv }}
           env:
-            - name: SPEGEL_GOSSIP_CLEANUP_DAEMONSET
-              value: {{ include "spegel-gossip.fullname" . | quote }}
             {{- with .Values.startupTaint.timeoutSeconds }}
             - name: SPEGEL_GOSSIP_STARTUP_TAINT_TIMEOUT
               value: {{ int . }}s
@@ -121,6 +121,7 @@ spec:
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
+          {{- end }}
           resources:
             {{- .Values.startupTaint.resources | default .Values.resources | toYaml | nindent 12 }}
           securityContext:

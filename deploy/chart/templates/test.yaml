@@ -21,10 +21,8 @@ spec:
     - name: doctor
       image: {{ include "spegel-gossip.image" . | quote }}
       imagePullPolicy: {{ .Values.image.pullPolicy | quote }}
-      args: [doctor, --cluster]
+      args: [doctor, --cluster, --pull]
       env:
-        - name: SPEGEL_GOSSIP_DOCTOR_PULL
-          value: "true"
         - name: SPEGEL_GOSSIP_STATE_DIR
           value: {{ $stateDir | quote }}
       resources:
