@@ -19,6 +19,7 @@ mirror_account  reads the mirror's account from its JSON
 diagnosis   combines those accounts, and explains a slow pull
 failure     ranks the evidence about a failed pull
 causes      the table of the causes of a failed pull
+common_causes  the remedies that the mirror gives too
 pull_error  splits the kubelet's error into attempts, and each into its phase, host and innermost error
 pod_login   says what login a pod has for an image
 dashboard   `dashboard`

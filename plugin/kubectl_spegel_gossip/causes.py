@@ -30,22 +30,13 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Final
 
+from kubectl_spegel_gossip.common_causes import BACKEND_WORDS, IF_PROXIED, POLICY_WORDS, REMEDIES
 from kubectl_spegel_gossip.output import PROGRAM
 from kubectl_spegel_gossip.pull_error import Party, Phase, PullError
-
-# A message often has the repository's name, so these patterns avoid matching a part of a name.
-POLICY_WORDS: Final = (
-    r"(?i)(?<!\S)(vulnerab\w+|unsigned|not signed|quarantined?|blocking policy|policy violation)(?![\w/-])"
-)
-BACKEND_WORDS: Final = (
-    r"(?i)failed to connect|dial tcp|connection re(fused|set)|bad connection|i/o timeout|deadline exceeded"
-    r"|unexpected EOF|SQLSTATE |database (system )?is "
-)
 
 NEXT_ATTEMPT: Final = "wait for the kubelet's next attempt, which comes within 5 minutes"
 
 _IF_IT_EXISTS: Final = "if it exists, check any proxy cache, and whether it needs imagePullSecrets ({login})"
-_IF_PROXIED: Final = "if {node} needs a proxy, check HTTPS_PROXY in containerd's environment"
 _NOT_TLS: Final = r"server gave HTTP response to HTTPS client|does not look like a TLS handshake"
 _SERVER_ERRORS: Final = range(500, 600)
 
@@ -231,7 +222,7 @@ CAUSES: Final = (
         "platform",
         (r"no match for platform in manifest",),
         "the image is not built for the platform of {node}",
-        "push the image for that platform too, or schedule its pods by the node label kubernetes.io/arch",
+        REMEDIES["platform"].format(wanted="that platform"),
     ),
     # containerd has verified the digests by then, so no download is at fault.
     Cause(
@@ -248,8 +239,7 @@ CAUSES: Final = (
         "web-page",
         (r"media type \"?text/html|\(text/html\) from remote|invalid character '<'",),
         "{host} responds with a web page, and not as a registry",
-        "check the registry's address, and whether a proxy, a login page or a maintenance page is in front "
-        "of it",
+        REMEDIES["web-page"],
         is_outage=True,
     ),
     Cause(
@@ -318,13 +308,13 @@ CAUSES: Final = (
         "certificate-expired",
         (r"x509: certificate has expired or is not yet valid",),
         "the certificate of {host} has expired or is not yet valid",
-        "renew the certificate, or correct the clock of {node}",
+        REMEDIES["certificate-expired"],
     ),
     Cause(
         "certificate-name",
         (r"x509: (certificate is (not )?valid for|cannot validate certificate for|certificate relies on)",),
         "the certificate of {host} is not valid for that name",
-        "use a name that the certificate has, or add this one to its subject alternative names",
+        REMEDIES["certificate-name"],
     ),
     Cause(
         "unknown-ca",
@@ -344,21 +334,21 @@ CAUSES: Final = (
         "dns",
         (r"(?<!\S)lookup [^\s:]+( on \S+)?: ",),
         "{node} cannot resolve the name of {host} ({innermost})",
-        "check the spelling of that name, and the node's DNS",
+        REMEDIES["dns"],
         is_outage=True,
     ),
     Cause(
         "unreachable",
         (r"connection refused",),
         "{node} cannot connect to {host} ({innermost})",
-        "check that the server is running at that address, and that no firewall blocks it",
+        REMEDIES["unreachable"],
         is_outage=True,
     ),
     Cause(
         "unreachable",
         (r"no route to host|network is unreachable|^dial tcp ",),
         "{node} cannot connect to {host} ({innermost})",
-        f"check that the server is running at that address, and that no firewall blocks it; {_IF_PROXIED}",
+        REMEDIES["unreachable"] + IF_PROXIED,
         is_outage=True,
     ),
     Cause(
@@ -368,7 +358,7 @@ CAUSES: Final = (
             Sign(r"context deadline exceeded|Client\.Timeout ", has_url=True),
         ),
         "{host} did not respond in time ({innermost})",
-        f"check the registry's load, and the network path to it; {_IF_PROXIED}",
+        REMEDIES["timeout"] + IF_PROXIED,
         is_outage=True,
     ),
     Cause(
@@ -379,7 +369,7 @@ CAUSES: Final = (
             r"|connection lost",
         ),
         "the connection to {host} was closed early ({innermost})",
-        "check the registry, and any load balancer, proxy or firewall in front of it",
+        REMEDIES["connection-closed"],
         is_outage=True,
     ),
     Cause(
@@ -394,29 +384,26 @@ CAUSES: Final = (
         "rate-limit",
         (Sign(statuses={429}),),
         "the registry limits the rate of pulls{response}",
-        "wait until the limit ends, or pull with a login that has a higher limit",
+        REMEDIES["rate-limit"],
     ),
     Cause(
         "backend",
         (Sign(statuses={400, 401, 403, *_SERVER_ERRORS}, says=BACKEND_WORDS),),
         "the registry reports a failure of its own{response}",
-        "check the services behind the registry, such as its database or its upstream registry",
+        REMEDIES["backend"],
         is_outage=True,
     ),
     Cause(
         "policy",
         (Sign(statuses={403, 412, 451}, says=POLICY_WORDS),),
         "the registry blocks the image{response}",
-        "check the image's vulnerability scan and signature in the registry, and use an image that its "
-        "policy allows, or ask its administrator for an exemption",
+        REMEDIES["policy"],
     ),
     Cause(
         "download-refused",
         (Sign(statuses={403, 412, 451}, phase=Phase.DOWNLOAD),),
         "the image's name was resolved, but {host} refuses a download{response}",
-        "check that the registry's storage, such as a bucket or a CDN, accepts its credentials and this "
-        "node's address, that the login may download, and whether a firewall or the registry's policy blocks "
-        "the image",
+        REMEDIES["download-refused"] + "; also check that the login may download",
         refined_by=("policy",),
     ),
     Cause(
@@ -453,7 +440,7 @@ CAUSES: Final = (
             Sign(r"unable to decode token response|did not include a token", phase=Phase.TOKEN),
         ),
         "the registry's token service fails{response}",
-        "check the service that issues the registry's tokens",
+        REMEDIES["token-service"],
         refined_by=("backend",),
         is_outage=True,
     ),
@@ -461,7 +448,7 @@ CAUSES: Final = (
         "server-error",
         (Sign(statuses=_SERVER_ERRORS),),
         "the registry, or a server in front of it, fails{response}",
-        "check the registry's log or status page, and its storage and database",
+        REMEDIES["server-error"],
         refined_by=("backend",),
         is_outage=True,
     ),
@@ -472,7 +459,7 @@ CAUSES: Final = (
             Sign(statuses={404}, phase=Phase.DOWNLOAD),
         ),
         "the image's name was resolved, but the registry says `not found` for a part of the image",
-        "push the image again; if the registry is a proxy cache, check its upstream registry",
+        REMEDIES["blob-missing"],
     ),
     Cause(
         "not-found",

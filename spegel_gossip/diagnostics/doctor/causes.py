@@ -13,6 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+from spegel_gossip.diagnostics.doctor.common_causes import BACKEND_WORDS, IF_PROXIED, POLICY_WORDS, REMEDIES
 from spegel_gossip.net.error_bodies import MAX_REASON_LENGTH
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.probes.remedies import BLOCKED_REMEDY
@@ -22,22 +23,12 @@ from spegel_gossip.util.findings import Basis, ImageCause
 SLOW_RESPONSE: Final = 2.0
 """Response time in seconds at which a registry is reported as slow. A pull makes five requests in a row."""
 
-# A status can mislead: without its database, Harbor responds with 401 to everyone. So some rows also read the
-# registry's message. It often has the repository's name, so the patterns avoid matching a part of a name.
-POLICY_WORDS: Final = (
-    r"(?i)(?<!\S)(vulnerab\w+|unsigned|not signed|quarantined?|blocking policy|policy violation)(?![\w/-])"
-)
-BACKEND_WORDS: Final = (
-    r"(?i)failed to connect|dial tcp|connection re(fused|set)|bad connection|i/o timeout|deadline exceeded"
-    r"|unexpected EOF|SQLSTATE |database (system )?is "
-)
-
 _BLOCKING: Final = frozenset({403, 412, 451})
 """The statuses with which registries block an image. Each has other uses too."""
 
 _CERTIFICATE_FAULTS: Final = frozenset({ProbeFault.CERTIFICATE_EXPIRED, ProbeFault.CERTIFICATE_NAME})
 
-_IF_PROXIED: Final = "; if the node needs a proxy, check HTTPS_PROXY in containerd's environment"
+_NODE: Final = "the node"
 _CHECK_ROUTE: Final = "check the registry's address, and that its proxy or ingress has a route to it"
 _CHECK_PATH: Final = "check the registry and the network path to it"
 _IF_BLOCKED: Final = "; one possibility is that its policy blocks the image"
@@ -123,7 +114,7 @@ CAUSES: Final = (
     CauseRule(
         "backend",
         "the registry reports a failure of its own ({detail})",
-        "check the services behind the registry, such as its database or its upstream registry",
+        REMEDIES["backend"],
         lambda probe: probe.says(BACKEND_WORDS),
         fails_every_pull=True,
         may_hide_outage=True,
@@ -131,16 +122,14 @@ CAUSES: Final = (
     CauseRule(
         "policy",
         "the registry blocks the image ({detail})",
-        "check the image's vulnerability scan and signature in the registry, and use an image that its "
-        "policy allows, or ask its administrator for an exemption",
+        REMEDIES["policy"],
         lambda probe: probe.decisive.status in _BLOCKING and probe.says(POLICY_WORDS),
         fails_every_pull=True,
     ),
     CauseRule(
         "download-refused",
         "the registry resolves the image's name, but a download is refused ({detail})",
-        "check that the registry's storage accepts its credentials and this node's address, and whether the "
-        "registry's policy blocks the image",
+        REMEDIES["download-refused"],
         lambda probe: probe.decisive.status in _BLOCKING and probe.decisive.digest is not None,
         fails_every_pull=True,
     ),
@@ -162,7 +151,7 @@ CAUSES: Final = (
     CauseRule(
         "blob-missing",
         "the registry resolves the image's name, but lacks a part of the image ({detail})",
-        "push the image again; if the registry is a proxy cache, check its upstream registry",
+        REMEDIES["blob-missing"],
         lambda probe: probe.outcome is ProbeOutcome.NOT_FOUND and probe.decisive.digest is not None,
         fails_every_pull=True,
         may_hide_outage=True,
@@ -178,7 +167,7 @@ CAUSES: Final = (
     CauseRule(
         "rate-limit",
         "rate limited by {detail}",
-        "try again later, or pull with a login",
+        REMEDIES["rate-limit"],
         lambda probe: probe.outcome is ProbeOutcome.THROTTLED,
         fails_every_pull=True,
     ),
@@ -233,28 +222,28 @@ CAUSES: Final = (
     CauseRule(
         "dns",
         "cannot connect to {detail}",
-        "check the spelling of that name, and the node's DNS{caveat}",
+        REMEDIES["dns"] + "{caveat}",
         lambda probe: probe.server.fault is ProbeFault.DNS,
         fails_every_pull=True,
     ),
     CauseRule(
         "unreachable",
         "cannot connect to {detail}",
-        "check that it is running and reachable{caveat}{if_proxied}",
+        REMEDIES["unreachable"] + "{caveat}{if_proxied}",
         lambda probe: probe.server.outcome.is_failure and probe.server.contact is Contact.NONE,
         fails_every_pull=True,
     ),
     CauseRule(
         "certificate-expired",
         "{detail}",
-        "renew the certificate, or correct the node's clock",
+        REMEDIES["certificate-expired"],
         lambda probe: probe.result.fault is ProbeFault.CERTIFICATE_EXPIRED,
         fails_every_pull=True,
     ),
     CauseRule(
         "certificate-name",
         "{detail}",
-        "use a name that the certificate has, or renew the certificate with this name",
+        REMEDIES["certificate-name"],
         lambda probe: probe.result.fault is ProbeFault.CERTIFICATE_NAME,
         fails_every_pull=True,
     ),
@@ -275,35 +264,35 @@ CAUSES: Final = (
     CauseRule(
         "token-service",
         "the registry's token service fails ({detail})",
-        "check the service that issues the registry's tokens",
+        REMEDIES["token-service"],
         lambda probe: probe.decisive.fails_at_token and probe.decisive.status >= 500,
         fails_every_pull=True,
     ),
     CauseRule(
         "server-error",
         "the registry fails ({detail})",
-        "check the registry's log or status page, and its storage and database",
+        REMEDIES["server-error"],
         lambda probe: probe.decisive.status >= 500,
         fails_every_pull=True,
     ),
     CauseRule(
         "web-page",
         "the registry fails ({detail})",
-        "check the registry's address, and whether a proxy or a maintenance page is in front of it{caveat}",
+        REMEDIES["web-page"] + "{caveat}",
         lambda probe: probe.decisive.fault is ProbeFault.WEB_PAGE,
         fails_every_pull=True,
     ),
     CauseRule(
         "timeout",
         "the registry fails ({detail})",
-        "check the registry's load, and the network path to it{caveat}{if_proxied}",
+        REMEDIES["timeout"] + "{caveat}{if_proxied}",
         lambda probe: probe.decisive.has_timed_out,
         fails_every_pull=True,
     ),
     CauseRule(
         "connection-closed",
         "the registry fails ({detail})",
-        "check the registry, and any load balancer, proxy or firewall in front of it{caveat}",
+        REMEDIES["connection-closed"] + "{caveat}",
         lambda probe: probe.decisive.fault is ProbeFault.CONNECTION_CLOSED,
         fails_every_pull=True,
     ),
@@ -374,7 +363,7 @@ CAUSES: Final = (
     CauseRule(
         "platform",
         "{image} is built for {offered}, but this node's platform is {wanted}",
-        "push the image for {wanted} too, or schedule its pods by the node label kubernetes.io/arch",
+        REMEDIES["platform"],
         basis=Basis.MIRROR,
     ),
     CauseRule("similar-name", "no node has {image}", "{suggestion}", basis=Basis.MIRROR),
@@ -389,7 +378,8 @@ def rule_of(found: ImageCause) -> CauseRule:
 
 def image_cause(code: str, **values: str) -> ImageCause:
     rule = _BY_CODE[code]
-    return ImageCause(code, rule.basis, rule.reason.format(**values), rule.remedy.format(**values), values)
+    remedy = rule.remedy.format(node=_NODE, **values)
+    return ImageCause(code, rule.basis, rule.reason.format(**values), remedy, values)
 
 
 def explain_probe(probe: ProbedImage, *, caveat: str = "") -> ImageCause:
@@ -406,7 +396,7 @@ def explain_probe(probe: ProbedImage, *, caveat: str = "") -> ImageCause:
         lookup_seconds=f"{result.lookup_seconds:.0f}",
         response_seconds=f"{result.response_seconds:.0f}",
         caveat=caveat,
-        if_proxied=_IF_PROXIED if probe.server.has_timed_out and not probe.proxy else "",
+        if_proxied=IF_PROXIED.format(node=_NODE) if probe.server.has_timed_out and not probe.proxy else "",
         if_blocked=_IF_BLOCKED if decisive.status in _BLOCKING else "",
     )
 

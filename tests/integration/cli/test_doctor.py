@@ -194,7 +194,7 @@ async def start_node(nursery, directory, server, *, had_api_root=True, checks_re
         ("static files", "does not have manifest v1 of team/app", "check the image name"),
         ("401 Unauthorized", "denied access to manifest v1 of team/app", "imagePullSecrets"),
         ("429 Too Many Requests", "rate limited by", "try again later"),
-        ("", "cannot connect to", "check that it is running"),
+        ("", "cannot connect to", "check that the server is running"),
         ("200 OK", "serves the image now", "retry it"),
         ("no blobs", "rate limited by", "try again later"),
     ],

@@ -76,8 +76,6 @@ def test_shared_constants_agree():
 
 
 def test_both_recognise_a_refusal_alike():
-    assert causes.POLICY_WORDS == doctor_causes.POLICY_WORDS
-    assert causes.BACKEND_WORDS == doctor_causes.BACKEND_WORDS
     assert pull_error.MAX_QUOTE_LENGTH == MAX_REASON_LENGTH
     assert pull_error.MIRROR_SCHEME == MESSAGE_SCHEME
 

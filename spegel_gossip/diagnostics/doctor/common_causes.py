@@ -1,0 +1,1 @@
+../../../plugin/kubectl_spegel_gossip/common_causes.py
