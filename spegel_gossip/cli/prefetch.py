@@ -100,7 +100,7 @@ def prefetch(
         if len(logins) > MAX_LOGINS_BYTES:
             raise ConfigError(f"{source} has over {MAX_LOGINS_BYTES} bytes of logins for {name}: remove some")
         arguments["logins"] = logins
-    response: PrefetchShape = admin_post(socket, "/prefetch/private" if source else "/prefetch", arguments)
+    response: PrefetchShape = admin_post(socket, "/prefetch", arguments)
     response = _follow(socket, response, is_silent=as_json)
     failed = [node for node in response["nodes"] if node["state"] == "failed"]
     if as_json:

@@ -6,7 +6,7 @@ The admin server turns their exceptions into error responses.
 from __future__ import annotations
 
 import random
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -99,16 +99,8 @@ class PrefetchControl:
         parts.peer_server.route(PULL_PATH, self.jobs.serve, method="POST")
         parts.peer_server.route(COPY_PATH, self.jobs.serve_copy, method="POST")
 
-    async def begin_with_logins(self, arguments: Mapping[str, str]) -> PrefetchShape:
-        """Begin a prefetch of a private image. Unlike `begin`, this fails without the argument `logins`."""
-        logins: list[PullLogin] = []
-        with suppress(ValueError, RecursionError, msgspec.DecodeError):  # Its message could quote a password.
-            logins = msgspec.json.decode(arguments.get("logins", ""), type=list[PullLogin])
-        if not logins:
-            raise ArgumentError("logins must be a JSON list of objects with a username and a password")
-        return await self.begin(arguments, logins)
-
-    async def begin(self, arguments: Mapping[str, str], logins: Sequence[PullLogin] = ()) -> PrefetchShape:
+    async def begin(self, arguments: Mapping[str, str]) -> PrefetchShape:
+        logins = _parse_logins(arguments["logins"]) if "logins" in arguments else []
         image = Reference.parse(arguments.get("image", ""))
         at_once = arguments.get("at_once", str(MAX_AT_ONCE))
         if not (at_once.isascii() and at_once.isdigit()) or int(at_once) < 1:
@@ -149,6 +141,13 @@ class PrefetchControl:
         if campaign is None:
             raise ArgumentError(f"unknown prefetch id {text[:64]!r}: the prefetch may have ended")
         return campaign
+
+
+def _parse_logins(text: str) -> list[PullLogin]:
+    with suppress(ValueError, RecursionError, msgspec.DecodeError):  # Its message could quote a password.
+        if logins := msgspec.json.decode(text, type=list[PullLogin]):
+            return logins
+    raise ArgumentError("logins must be a JSON list of objects with a username and a password")
 
 
 def _campaign_shape(campaign: Campaign) -> PrefetchShape:

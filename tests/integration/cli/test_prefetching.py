@@ -58,7 +58,7 @@ def running() -> FakeNode:
 async def run(
     running: FakeNode, tmp_path: Path, nursery: trio.Nursery, capsys: pytest.CaptureFixture[str]
 ) -> Run:
-    commands = dict.fromkeys(("/prefetch", "/prefetch/private"), running.begin)
+    commands = {"/prefetch": running.begin}
     server = AdminServer(tmp_path / "admin.sock", {"/prefetch": running.show}, commands)
     await nursery.start(server.run)
 
