@@ -309,7 +309,7 @@ def test_a_ca_that_only_the_mirror_lacks_explains_no_slow_pull():
     assert slow.reason == "the registry is slow"
 
 
-def test_the_findings_of_an_older_mirror_are_shown_and_decide_nothing():
+def test_findings_without_a_cause_are_shown_and_decide_nothing():
     found = why_failed(response(429), probed("unreachable"), is_old=True)
 
     assert found.cause == "rate-limit"

@@ -47,7 +47,7 @@ def test_a_piece_is_taken_from_one_link_until_it_is_overdue():
         (0.2, 64, [1] * 6),
         (0.001, 1, [1] * 6),
     ],
-    ids=["fast", "limited by time", "slow", "a source of 0.4.0"],
+    ids=["fast", "limited by time", "slow", "a source that suggests single pieces"],
 )
 def test_runs_grow_with_the_rate_of_their_link(piece_seconds, suggested, expected):
     window, link = Window(LAYOUT, 0), Link("a", EVERYTHING, Run(0, suggested))

@@ -10,7 +10,7 @@ from spegel_gossip.swim.address import Address
 
 OWN = Address("10.0.0.1", 29501)
 FAILS = TcpFault.NO_CONNECTION
-OLD_RELEASE = object()
+NO_RESPONSE = object()
 
 
 @pytest.mark.parametrize(
@@ -19,10 +19,10 @@ OLD_RELEASE = object()
         ({}, OWN.host, "", None),
         ({"b": None, "c": FAILS}, OWN.host, "b", None),
         ({"b": FAILS, "c": FAILS, "d": None}, OWN.host, "bcd", None),
-        ({"b": OLD_RELEASE, "c": OLD_RELEASE}, OWN.host, "bc", None),
+        ({"b": NO_RESPONSE, "c": NO_RESPONSE}, OWN.host, "bc", None),
         ({"b": None}, "10.9.9.9", "b", None),
         ({"b": FAILS}, OWN.host, "bb", "allow TCP port 29501 from the other nodes to this node"),
-        ({"b": OLD_RELEASE, "c": FAILS}, "10.9.9.9", "bc", "set --advertise-address 10.9.9.9 on this node"),
+        ({"b": NO_RESPONSE, "c": FAILS}, "10.9.9.9", "bc", "set --advertise-address 10.9.9.9 on this node"),
     ],
 )
 async def test_a_node_blames_itself_only_if_no_peer_connects(faults, source, asked, remedy):
@@ -30,7 +30,7 @@ async def test_a_node_blames_itself_only_if_no_peer_connects(faults, source, ask
 
     async def request(peer):
         requests.append(peer.name)
-        return None if faults[peer.name] is OLD_RELEASE else ConnectBack(peer.name, faults[peer.name], source)
+        return None if faults[peer.name] is NO_RESPONSE else ConnectBack(peer.name, faults[peer.name], source)
 
     check = InboundCheck(request, lambda count: [Peer(name, "", ()) for name in faults][:count])
     await check.check()
@@ -38,7 +38,7 @@ async def test_a_node_blames_itself_only_if_no_peer_connects(faults, source, ask
     assert sorted(requests) == list(asked)
     assert [one.remedy.partition(";")[0] for one in check.findings([OWN])] == ([remedy] if remedy else [])
     for finding in check.findings([OWN]):
-        assert finding.level == ("warn" if OLD_RELEASE in faults.values() else "fail")
+        assert finding.level == ("warn" if NO_RESPONSE in faults.values() else "fail")
 
 
 async def test_a_peer_connects_back_only_to_members(nodes, monkeypatch):
