@@ -14,7 +14,7 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from spegel_gossip.errors import SpegelGossipError, redact_url
-from spegel_gossip.pullpath.hosts.document import UneditableFileError, hosts_of
+from spegel_gossip.pullpath.hosts.document import UneditableFileError, decode_hosts, hosts_of
 from spegel_gossip.pullpath.hosts.tables import find_tables
 from spegel_gossip.util.textfiles import QUOTED, TextFileError, TomlLimitError, lowercase_keys, parse_toml
 
@@ -91,21 +91,22 @@ def _with_scheme(url: str) -> str:
 
 
 def _document(content: bytes) -> dict[str, Any]:
+    decoded = decode_hosts(content)
     try:
-        document = parse_toml(_as_strict_toml(content.decode("utf-8-sig")))
-        if isinstance(document.get("host", {}), dict):
+        document = parse_toml(_as_strict_toml(decoded.text))
+        if decoded.is_utf8 and isinstance(document.get("host", {}), dict):
             return document
     except TomlLimitError as exc:
         raise UnreadableHostsError(exc.explanation.summary, remedy=exc.explanation.remedy) from exc
-    except (TextFileError, UnicodeDecodeError):
+    except TextFileError:
         pass
     hosts_of(content)  # Its error has the line's number in the original text.
-    return parse_toml(content.decode())
+    return parse_toml(decoded.text)
 
 
 def needs_toml_1_1(content: bytes) -> bool:
     """Return whether a file uses TOML 1.1. A failure to parse it would show that only before Python 3.15."""
-    text = content.decode("utf-8-sig")
+    text = decode_hosts(content).text
     return _as_strict_toml(text) != "".join(_tokens(text))
 
 
@@ -202,7 +203,7 @@ def _is_duration(value: object) -> bool:
 
 def host_tables(content: bytes) -> list[str]:
     """Return the hosts of a parsed file that have a table header. containerd 2.x ignores the others."""
-    tables = find_tables(_as_strict_toml(content.decode("utf-8-sig")))
+    tables = find_tables(_as_strict_toml(decode_hosts(content).text))
     return [*dict.fromkeys(table.host for table in tables if table.host is not None)]
 
 

@@ -148,3 +148,20 @@ def test_before_a_mirror_that_maintains_the_entries_a_command_writes_a_new_certi
 
     assert chosen != FIRST
     ssl.create_default_context(cadata=chosen)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])
+def test_the_removal_from_files_with_a_byte_order_mark_keeps_their_encoding(config, monkeypatch, encoding):
+    write_hosts(config)
+    files, between = [*config.hosts_dir.first.glob("*/hosts.toml")], []
+    for file in files:
+        file.write_text(f"\ufeff{file.read_text()}", encoding)
+    monkeypatch.setattr(
+        disk.time, "sleep", lambda _: between.extend(one.read_text(encoding) for one in files)
+    )
+
+    assert remove_hosts(config)[1] == {}
+
+    assert [("ca =" in text, FIRST in text) for text in between] == [(False, True)] * 3
+    (folder,) = config.hosts_dir.first.iterdir()
+    assert (folder / "hosts.toml").read_bytes() == f"\ufeff{ORIGINAL}".encode(encoding)
