@@ -9,6 +9,7 @@ import shutil
 import socket
 import ssl
 import subprocess
+import textwrap
 import threading
 from contextlib import ExitStack, suppress
 from http.server import BaseHTTPRequestHandler
@@ -121,6 +122,19 @@ def draw_directory(rng, hosts, registry, address, *, is_old):
             shutil.copy(hosts / source, folder / name)
 
 
+def hosts_tried(node, record, *command):
+    record.clear()
+    with node.namespace.entered():
+        subprocess.run(command, capture_output=True, timeout=WAIT_TIMEOUT, check=False)
+    return list(dict.fromkeys(record))
+
+
+def k3s_resolver():
+    if not K3S_RESOLVER.exists():
+        not_run(f"there is no {K3S_RESOLVER}: scripts/make k3s-resolver builds it")
+    return K3S_RESOLVER
+
+
 def assert_law(lab, record, resolver, hosts, seed):
     (node,), rng = lab.nodes, random.Random(seed)
     registry = f"{rng.choice([node.address, node.address, '127.0.0.1'])}:{REGISTRY}"
@@ -130,10 +144,7 @@ def assert_law(lab, record, resolver, hosts, seed):
     draw_directory(rng, hosts, registry, node.address, is_old=lab.build.version.startswith("1."))
 
     def tried():
-        record.clear()
-        with node.namespace.entered():
-            subprocess.run([*resolver, hosts, name], capture_output=True, timeout=WAIT_TIMEOUT, check=False)
-        return list(dict.fromkeys(record))
+        return hosts_tried(node, record, *resolver, hosts, name)
 
     files, before = tree(hosts), tried()
     certificate = IDENTITY.certificate if seed % 3 else ""
@@ -164,10 +175,23 @@ def test_the_hosts_behind_a_working_paused_or_dead_mirror_are_unchanged(running_
     node.cli("pause")
     resolvers = {"ctr": [build.ctr, "--address", node.containerd.socket, "content", "fetch", "--hosts-dir"]}
     if build.version == NEWEST:
-        if not K3S_RESOLVER.exists():
-            not_run(f"there is no {K3S_RESOLVER}: scripts/make k3s-resolver builds it")
-        resolvers["k3s"] = [K3S_RESOLVER]
+        resolvers["k3s"] = [k3s_resolver()]
 
     for name, resolver in resolvers.items():
         for seed in seeds:
             assert_law(running_lab, record, resolver, tmp_path / f"{name}-{seed}", seed)
+
+
+def test_on_k3s_indentation_does_not_bring_back_an_excluded_registry(shared_lab, record, tmp_path):
+    (node,), hosts = shared_lab.nodes, tmp_path / "rancher/certs.d"
+    registry, dead = f"{node.address}:{REGISTRY}", Address("127.0.0.1", DEAD_MIRROR)
+    (hosts / registry).mkdir(parents=True)
+    (file := hosts / registry / "hosts.toml").write_text(f'[host."http://{node.address}:{CACHES[0]}"]\n')
+    write_hosts(HostsConfig(hosts_dir=ConfigPath((hosts,)), mirror=dead, certificate=IDENTITY.certificate))
+
+    def ports():
+        return {port for port, *_ in hosts_tried(node, record, k3s_resolver(), hosts, f"{registry}/app:v1")}
+
+    assert ports() == {CACHES[0]}
+    file.write_text(textwrap.indent(file.read_text(), "  "))
+    assert REGISTRY not in ports()
