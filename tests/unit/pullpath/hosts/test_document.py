@@ -442,6 +442,10 @@ def test_the_mirror_owns_only_what_it_created_and_nobody_added_to(content, has_m
     assert is_first_host(content, MIRROR) is (MIRROR.encode() in content)
 
 
+def test_the_entry_is_removed_from_a_file_that_begins_with_zero_bytes():
+    assert remove_mirror(b"\0\0\n" + put_into(""), MIRROR) == (b"\0\0\n", CreatedFor.TABLE)
+
+
 def test_a_reencoded_file_is_emptied_only_if_the_mirror_was_all_of_it():
     assert remove_mirror(put_into("").decode().encode("utf-16"), MIRROR)[0] == b""
     assert remove_mirror("".encode("utf-16"), MIRROR)[0] == "".encode("utf-16")
