@@ -121,6 +121,7 @@ EDITS = {
     "with CRLF": lambda text: text.replace("\n", "\r\n"),
     "without indentation": lambda text: "".join(line.lstrip(" ") for line in text.splitlines(keepends=True)),
     "without comments": lambda text: "".join(f"{line.partition('#')[0]}\n" for line in text.splitlines()),
+    "with a byte-order mark": lambda text: f"\ufeff{text}",
     "emptied": lambda _text: "",
 }
 
