@@ -234,7 +234,7 @@ spec:
             failureThreshold: 6
           resources:
             limits:
-              memory: 320Mi
+              memory: 352Mi
             requests:
               cpu: 100m
               memory: 96Mi

@@ -177,7 +177,7 @@ spec:
               value: "true"
           resources:
             limits:
-              memory: 320Mi
+              memory: 352Mi
             requests:
               cpu: 100m
               memory: 96Mi
@@ -288,7 +288,7 @@ spec:
             failureThreshold: 6
           resources:
             limits:
-              memory: 320Mi
+              memory: 352Mi
             requests:
               cpu: 100m
               memory: 96Mi
