@@ -29,7 +29,7 @@ from spegel_gossip.errors import DecodeError, SpegelGossipError
 Unsigned = Annotated[int, msgspec.Meta(ge=0)]
 """An integer from 0 to 2**64 - 1, which is the largest that MessagePack can hold.
 
-A sum of such integers can be larger, and so can one in a file. `encode` and `decode_saved` cap both.
+A sum of such integers can be larger, and so can one in a file. `capped` and `decode_saved` limit them.
 """
 
 _MAX_UNSIGNED = 2**64 - 1
@@ -46,21 +46,22 @@ class WireStruct(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 def encode(message: object) -> bytes:
-    """Encode a message. Text that comes from outside must have passed `without_surrogates`."""
-    try:
-        return msgspec.msgpack.encode(message)
-    except OverflowError:
-        return msgspec.msgpack.encode(_capped(msgspec.to_builtins(message, builtin_types=[bytes])))
+    """Encode a message. Text from outside must have passed `without_surrogates`, and a sum `capped`."""
+    return msgspec.msgpack.encode(message)
 
 
-def _capped(value: object) -> object:
+def capped(number: int) -> int:
+    return min(number, _MAX_UNSIGNED)
+
+
+def _all_capped(value: object) -> object:
     match value:
         case int():
-            return min(value, _MAX_UNSIGNED)
+            return capped(value)
         case list() | tuple():
-            return [_capped(item) for item in value]
+            return [_all_capped(item) for item in value]
         case dict():
-            return {key: _capped(item) for key, item in value.items()}
+            return {key: _all_capped(item) for key, item in value.items()}
         case _:
             return value
 
@@ -68,7 +69,7 @@ def _capped(value: object) -> object:
 def decode_saved(data: bytes, kind: type[_T], *, what: str) -> _T:
     """Decode a `kind` from the JSON of a state file, or raise a `ValueError` that calls it `what`."""
     try:
-        return msgspec.convert(_capped(msgspec.json.decode(data)), kind)
+        return msgspec.convert(_all_capped(msgspec.json.decode(data)), kind)
     except (msgspec.DecodeError, RecursionError, SpegelGossipError) as exc:
         raise ValueError(f"malformed {what}: {exc}") from exc
 

@@ -19,7 +19,7 @@ from spegel_gossip.diagnostics.cluster.reports import (
 from spegel_gossip.diagnostics.cluster.speed import PullTimes
 from spegel_gossip.diagnostics.cluster.traffic import TRAFFIC_PATH, Traffic
 from spegel_gossip.diagnostics.cluster.view import ClusterView
-from spegel_gossip.interfaces.messages import encode
+from spegel_gossip.interfaces.messages import capped, encode
 from spegel_gossip.interfaces.spares import Image
 from spegel_gossip.node.assembly import Parts
 from spegel_gossip.node.diagnosis import make_early_pulls
@@ -72,7 +72,7 @@ class Reporter:
             timed_pulls=self._times.report(now),
             witnessed_pulls=self.traffic.orphaned_pulls(live, now),
             probe_age_ms=None if probe_age is None else milliseconds(probe_age),
-            early_bytes=0 if self.early_pulls is None else self.early_pulls.recent_bytes(),
+            early_bytes=0 if self.early_pulls is None else capped(self.early_pulls.recent_bytes()),
         )
         if parts.pull_space is not None:
             keeper = parts.pull_space.keeper

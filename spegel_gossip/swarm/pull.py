@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from spegel_gossip.interfaces.messages import capped
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.swarm.bandwidth import Bandwidth
 from spegel_gossip.swarm.estimate import PATIENCE, Conditions, Estimate, Meter
@@ -264,8 +265,8 @@ class Pull:
             trials=self._tally.trials,
             has_won=self.state is State.LEFT,
             is_trying=self.state is State.TRYING,
-            spent=self._tally.spent,
-            lost=self._tally.lost,
+            spent=capped(self._tally.spent),
+            lost=capped(self._tally.lost),
             request=self._tally.requests,
             largest=max(self.workload.sizes.values(), default=0),
             ceiling=self._tally.ceiling,

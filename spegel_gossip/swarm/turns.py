@@ -12,7 +12,7 @@ import math
 from dataclasses import dataclass
 from typing import Final
 
-from spegel_gossip.routing.directory.messages import MAX_U64
+from spegel_gossip.interfaces.messages import capped
 from spegel_gossip.swarm.messages import SILENCE_TIMEOUT, Measurements, PullReport, Turn
 from spegel_gossip.swarm.schedule import CATCH_UP_INTERVAL
 from spegel_gossip.util.bounded import BoundedTable
@@ -59,8 +59,8 @@ class PullTurns:
             report.id,
             known,
             is_granted=entry.turns > report.trials,
-            spent=min(sum(one.report.spent for one in entries), MAX_U64),
-            lost=min(sum(one.lost for one in herd), MAX_U64),
+            spent=capped(sum(one.report.spent for one in entries)),
+            lost=capped(sum(one.lost for one in herd)),
             request=report.request,
             ceiling=max((one.ceiling for one in herd), default=0),
         )

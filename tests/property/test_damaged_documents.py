@@ -79,7 +79,7 @@ def report_rates(state_dir):
     restore_history(history, state_dir, lambda: 1.0)
     encode(history.of("r", now))
     if history.intake:
-        encode([float(history.intake.rate), round(1000 * (now - history.intake.measured_at))])
+        json.dumps([float(history.intake.rate), round(1000 * (now - history.intake.measured_at))])
     return history.registries()
 
 

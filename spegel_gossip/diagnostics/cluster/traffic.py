@@ -22,7 +22,7 @@ from prometheus_client import Counter
 
 from spegel_gossip.diagnostics.cluster.collector import REPORT_TIMEOUT
 from spegel_gossip.diagnostics.cluster.reports import NodeTraffic, PullProgress, TrafficUpdate, milliseconds
-from spegel_gossip.interfaces.messages import decode_saved, decode_untrusted, encode
+from spegel_gossip.interfaces.messages import capped, decode_saved, decode_untrusted, encode
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.ledger.downloads import SourceKind
 from spegel_gossip.ledger.pulls import PULL_TTL, Ledger, LedgerListener, PullRecord
@@ -132,9 +132,9 @@ class Traffic(LedgerListener):
         peers = self._totals.total() - upstream
         return replace(
             before,
-            upstream=before.upstream + upstream,
-            peers=before.peers + peers,
-            cross_zone=before.cross_zone + self._cross_zone,
+            upstream=capped(before.upstream + upstream),
+            peers=capped(before.peers + peers),
+            cross_zone=capped(before.cross_zone + self._cross_zone),
         )
 
     def copies(self) -> tuple[NodeTraffic, ...]:
