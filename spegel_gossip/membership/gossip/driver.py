@@ -34,6 +34,7 @@ from spegel_gossip.membership.gossip.tcp_watch import (
     MAX_SAMPLE,
     MAX_WATCHED,
     PING_PATH,
+    TLS_PING_PATH,
     TcpFailure,
     TcpWatch,
     probe_tcp,
@@ -123,6 +124,7 @@ class Gossip:
         datagrams.handle(DatagramKind.GOSSIP, self._receive)
         server.route(PUSH_PULL_PATH, self._streams.serve_push_pull, method="POST")
         server.route(PING_PATH, self._streams.serve_ping)
+        server.route(TLS_PING_PATH, self._streams.serve_ping)
 
     async def run(
         self,

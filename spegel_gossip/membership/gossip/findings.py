@@ -30,6 +30,7 @@ _FAULT_ORDER = (
     TcpFault.NO_RESPONSE,
     TcpFault.LARGE_PACKETS_LOST,
     TcpFault.WRONG_SERVER,
+    TcpFault.TLS_BLOCKED,
 )
 
 POOR_HEALTH = 3

@@ -66,6 +66,9 @@ probes from all the other members would flood it.
 
 PING_PATH = "/gossip/ping"
 
+TLS_PING_PATH = "/ping"
+"""This path is outside `/gossip/`, so a request for it uses TLS exactly if a pull's request does."""
+
 
 class TcpFault(Enum):
     """The way in which a TCP probe failed. The enum names are sent to peers, so they must not change."""
@@ -74,6 +77,7 @@ class TcpFault(Enum):
     NO_RESPONSE = "the TCP connection opens, but the request gets no response"
     LARGE_PACKETS_LOST = "small packets pass and large ones are lost"
     WRONG_SERVER = "the server at that address is not the expected node"
+    TLS_BLOCKED = "gossip gets through, but the TLS connections that pulls need fail"
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,6 +127,11 @@ class TcpFailure:
                 return (
                     f"check that TCP port {port} leads to spegel-gossip on {to}, and not to another "
                     "program, proxy or host"
+                )
+            case TcpFault.TLS_BLOCKED:
+                return (
+                    f"allow TLS on TCP port {port} from {source} to {to}, and exempt that port from any "
+                    "proxy or firewall that expects HTTP or inspects TLS"
                 )
 
 
@@ -256,7 +265,10 @@ class TcpWatch:
 
 
 async def probe_tcp(client: PeerClient, peer: Peer) -> TcpFailure | None:
-    """Send a large ping over a new TCP connection. Return the failure, or None on success."""
+    """Send a large ping over a new TCP connection, and then test TLS. Return the failure, or None on success.
+
+    The ping in clear comes first, because a failed handshake could also mean a wrong key or lost packets.
+    """
     path = f"{PING_PATH}?bytes={PADDING}"
     try:
         await client.call(peer, "POST", path, body=bytes(PADDING), timeout=PROBE_TIMEOUT, bypass_pool=True)
@@ -269,8 +281,20 @@ async def probe_tcp(client: PeerClient, peer: Peer) -> TcpFailure | None:
     except WireError as exc:
         fault, reason = TcpFault.WRONG_SERVER, exc.reason
     else:
-        return None
+        return await _probe_tls(client, peer)
     return TcpFailure(peer.name, peer.addresses[0], fault, reason)
+
+
+async def _probe_tls(client: PeerClient, peer: Peer) -> TcpFailure | None:
+    if client.uses_tls(peer, PING_PATH) == client.uses_tls(peer, TLS_PING_PATH):
+        return None  # the first ping has travelled as pulls do
+    try:
+        await client.call(peer, "GET", TLS_PING_PATH, timeout=PROBE_TIMEOUT, bypass_pool=True)
+    except WireError as exc:
+        # The peer has just accepted this node's key, so a refusal's guess that the keys differ is wrong.
+        reason = str(exc.__cause__ or exc.reason)
+        return TcpFailure(peer.name, peer.addresses[0], TcpFault.TLS_BLOCKED, reason)
+    return None
 
 
 async def _responds_to_small_ping(client: PeerClient, peer: Peer) -> bool:

@@ -342,6 +342,18 @@ def test_inbound_tcp_to_the_peer_port_is_dropped(cluster):
     assert problems(a, "peer-tcp") == ""
 
 
+def test_only_tls_to_the_peer_port_is_dropped(cluster):
+    a, b, _ = cluster.nodes
+    a.namespace.block_tls(PEER_PORT)
+    status, output = doctor(a)
+    wait_for(b, "peer-tcp", f"allow TLS on TCP port {PEER_PORT} from this node to a")
+    a.namespace.heal()
+
+    assert status == 1
+    assert f"allow TLS on TCP port {PEER_PORT} from the other nodes to this node" in output
+    assert problems(a, "peer-tcp") == problems(b, "peer-tcp") == ""
+
+
 @pytest.mark.matrix
 def test_an_advertised_address_that_no_machine_has(cluster):
     a, b, _ = cluster.nodes

@@ -124,6 +124,9 @@ def test_the_previous_release_shares_in_both_directions_in_clear(lab):
 
     assert share(lab, a, b) >= {"content", "digest"}
     assert share(lab, b, a) >= {"content", "digest"}
+    for node in (a, b):
+        findings = node.admin("/findings")["findings"]
+        assert [one["level"] for one in findings if one["check"] == "peer-tcp"] == ["ok"]
 
     assert a.stop() == 0
     a.start()

@@ -236,6 +236,12 @@ class Namespace:
         match = f"-p {protocol} --dport {port} -m length --length {above + 1}:65535".split()
         self._insert_fault("INPUT", match, "DROP")
 
+    def block_tls(self, port: int) -> None:
+        """Drop inbound packets to a port whose payload begins a TLS handshake, until `heal`. IPv4 only."""
+        payload = "0>>22&0x3C@12>>26&0x3C@"  # skips the headers of IP and TCP
+        match = f"-p tcp --dport {port} -m u32 --u32 {payload}0>>16=0x1603".split()
+        self._insert_fault("INPUT", match, "DROP")
+
     def allow_only(self, ports: Sequence[tuple[str, int]]) -> None:
         """Drop new inbound connections, except to these protocols and ports, until `heal`."""
         self.run(
@@ -281,7 +287,7 @@ class Namespace:
         for table in {"filter", "nat", self.drop_table}:
             for rule in self.run(self.iptables, "-t", table, "-S").splitlines():
                 if _FAULT in rule:
-                    self.run(self.iptables, "-t", table, "-D", *rule.split()[1:])
+                    self.run(self.iptables, "-t", table, "-D", *shlex.split(rule)[1:])
 
     def _fault(self, protocol: str, address: str | None, port: int | None, *target: str) -> None:
         # Exempt lo: it carries the resets that our REJECT rule sends with the peer's address.

@@ -9,6 +9,7 @@ import pytest
 
 from integration.membership.gossip.nodes import KEYRING, GossipNode, Nodes
 from spegel_gossip.interfaces.routing import Peer
+from spegel_gossip.membership.gossip.tcp_watch import probe_tcp
 from spegel_gossip.net.wire.keyring import Keyring
 from spegel_gossip.swim.events import MemberDied, NoteReceived
 
@@ -28,6 +29,7 @@ async def until_all_reach_each_other(cluster: dict[str, GossipNode]) -> None:
             if asker is not peer:
                 answer = await asker.client.call(Peer(peer.name, "", (peer.address,)), "GET", "/gossip/ping")
                 assert answer.status == 200
+                assert await probe_tcp(asker.client, Peer(peer.name, "", (peer.address,))) is None
 
 
 async def until_datagrams_reach_all(cluster: dict[str, GossipNode], note: bytes) -> None:

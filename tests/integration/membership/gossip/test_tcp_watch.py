@@ -3,18 +3,27 @@
 from __future__ import annotations
 
 import random
+import socket
+import ssl
+import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 
 import pytest
 import trio
 from trio.testing import MockClock
 
-from integration.membership.gossip.nodes import GossipNode, Nodes
+from integration.membership.gossip.nodes import KEYRING, GossipNode, Nodes
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.membership.gossip import tcp_watch
 from spegel_gossip.membership.gossip.tcp_watch import PADDING, TcpFailure, TcpFault, TcpWatch, probe_tcp
+from spegel_gossip.net.wire.client import PeerClient
+from spegel_gossip.net.wire.credentials import Credentials
+from spegel_gossip.net.wire.keyring import Keyring
+from spegel_gossip.net.wire.tls import DerivedTls, derive_identity
 from spegel_gossip.swim.address import Address
 
 ADDRESS = Address("10.0.0.1", 29501)
@@ -237,19 +246,13 @@ async def test_a_probe_identifies_each_kind_of_fault(
     monkeypatch.setattr(tcp_watch, "PROBE_TIMEOUT", 0.5)
     a, b = pair
 
-    async def mute(stream: trio.SocketStream, _to: Address) -> None:
-        await trio.sleep_forever()
-
-    async def closing(stream: trio.SocketStream, _to: Address) -> None:
-        await stream.aclose()
-
     async def small_only(stream: trio.SocketStream, to: Address) -> None:
         await carrying(stream, to, at_most=1400)
 
     refused = Peer("b", "", (Address("127.0.0.1", unused_port),))
     ways = {
         TcpFault.NO_CONNECTION: [refused],
-        TcpFault.NO_RESPONSE: [await through(nursery, mute, b), await through(nursery, closing, b)],
+        TcpFault.NO_RESPONSE: [await through(nursery, dropping, b), await through(nursery, resetting, b)],
         TcpFault.LARGE_PACKETS_LOST: [await through(nursery, small_only, b)],
         TcpFault.WRONG_SERVER: [Peer("b", "", (a.address,))],
     }
@@ -259,3 +262,73 @@ async def test_a_probe_identifies_each_kind_of_fault(
             assert failure is not None
             assert (failure.member, failure.fault, failure.address) == ("b", fault, peer.addresses[0])
             assert " b" in failure.remedy()
+
+
+async def without_tls(stream: trio.SocketStream, to: Address, *, instead: Way) -> None:
+    """Forward a connection in clear, and hand one that begins with a handshake to `instead`."""
+    if await stream.socket.recv(1, socket.MSG_PEEK) == b"\x16":
+        await instead(stream, to)
+    else:
+        await carrying(stream, to, at_most=1 << 20)
+
+
+async def dropping(stream: trio.SocketStream, _to: Address) -> None:
+    await trio.sleep_forever()
+
+
+async def resetting(stream: trio.SocketStream, _to: Address) -> None:
+    await stream.aclose()
+
+
+async def expecting_http(stream: trio.SocketStream, _to: Address) -> None:
+    await stream.receive_some()
+    await stream.send_all(b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n")
+
+
+async def inspecting(stream: trio.SocketStream, _to: Address) -> None:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    derive_identity(bytes(32), "proxy").load_into(context)
+    with suppress(trio.BrokenResourceError):
+        await trio.SSLStream(stream, context, server_side=True).do_handshake()
+
+
+@pytest.mark.parametrize("instead", [dropping, resetting, expecting_http, inspecting])
+async def test_a_probe_fails_on_a_path_that_blocks_only_tls(
+    instead: Way, pair: tuple[GossipNode, GossipNode], nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if instead is dropping:
+        monkeypatch.setattr(tcp_watch, "PROBE_TIMEOUT", 1.0)
+    a, b = pair
+
+    failure = await probe_tcp(a.client, await through(nursery, partial(without_tls, instead=instead), b))
+
+    assert failure is not None
+    assert failure.fault is TcpFault.TLS_BLOCKED
+    assert failure.remedy().startswith(f"allow TLS on TCP port {failure.address.port} from this node to b")
+    assert "cluster key" not in failure.reason
+
+
+@pytest.mark.parametrize(
+    ("keyring", "accepts_plaintext", "is_older"),
+    [(KEYRING, False, True), (None, False, False), (KEYRING, True, False)],
+    ids=["older-peer", "no-key", "key-and-plaintext"],
+)
+async def test_a_probe_needs_no_tls_where_pulls_use_none(
+    keyring: Keyring | None, accepts_plaintext: bool, is_older: bool, nodes: Nodes, nursery: trio.Nursery
+) -> None:
+    b = await nodes.start("b", keyring=keyring, accepts_plaintext=accepts_plaintext)
+    credentials = Credentials("a", 1, "test", keyring, accepts_plaintext)
+    client = PeerClient(
+        credentials, clock=time.time, tls=DerivedTls(credentials, is_older=lambda _: is_older)
+    )
+
+    assert await probe_tcp(client, await through(nursery, partial(without_tls, instead=resetting), b)) is None
+
+
+async def test_a_probe_does_not_blame_the_network_for_another_key(nodes: Nodes) -> None:
+    a, b = await nodes.start("a"), await nodes.start("b", keyring=Keyring((bytes(32),)))
+
+    failure = await probe_tcp(a.client, Peer("b", "", (b.address,)))
+
+    assert failure is not None
+    assert (failure.fault, failure.reason) == (TcpFault.WRONG_SERVER, "the peer has another cluster key")
