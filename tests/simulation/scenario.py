@@ -10,7 +10,7 @@ Times are seconds after the cluster has settled, rates are Mbit/s, and nodes are
     )
 """
 
-from dataclasses import MISSING, dataclass, fields
+from dataclasses import MISSING, dataclass, fields, replace
 from math import inf
 from typing import Literal
 
@@ -388,3 +388,12 @@ class Scenario(_Value):
 
     def registry(self, host):
         return next(one for one in self.registries if one.host == host)
+
+
+def with_other_digests(scenario, salt):
+    """Rename all layers. Digests decide the owners on the ring, and containerd's order of requests."""
+
+    def renamed(image):
+        return replace(image, layers=tuple(replace(one, name=f"{one.name}-{salt}") for one in image.layers))
+
+    return replace(scenario, images=tuple(map(renamed, scenario.images)))

@@ -4,7 +4,18 @@ import pytest
 
 from simulation import late_pulls
 from simulation.oracle import judge
-from simulation.scenario import MB, Corrupt, Image, Node, NodeFault, Pull, RegistryFault, Scenario, layers
+from simulation.scenario import (
+    MB,
+    Corrupt,
+    Image,
+    Node,
+    NodeFault,
+    Pull,
+    RegistryFault,
+    Scenario,
+    layers,
+    with_other_digests,
+)
 from simulation.verdict import EXCEPTED
 from spegel_gossip.probes.sample import SAMPLE_BYTES
 from spegel_gossip.swarm.schedule import SLACK
@@ -18,6 +29,15 @@ def test_a_late_pull_goes_to_the_registry(name):
     assert verdict.findings == []
     assert {one.circumstance for one in verdict.exceptions if one.rule == EXCEPTED} <= {"own mirror starved"}
     assert verdict.copies <= 2.01 + SAMPLE_BYTES / verdict.mirrored.needed_bytes  # and one timed probe
+
+
+@pytest.mark.parametrize("salt", range(6))
+def test_a_starved_reader_leaves_its_peers_whatever_the_digests(salt):
+    """Bytes keep trickling in during the probe, and the digests decide between which ticks they arrive."""
+    verdict = judge(with_other_digests(late_pulls.reader_has_50m, salt))
+
+    assert verdict.findings == []
+    assert {one.circumstance for one in verdict.exceptions if one.rule == EXCEPTED} <= {"own mirror starved"}
 
 
 def test_a_wait_behind_other_pulls_counts_against_the_deadline():

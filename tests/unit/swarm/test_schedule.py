@@ -43,6 +43,17 @@ def test_a_pull_that_waits_for_containerd_is_never_late():
     assert run(2_000_000, lambda _: 0.1, waits=0.0)[1] == 0
 
 
+@pytest.mark.parametrize(("pace", "is_late"), [(0.1, True), (1, False)])
+def test_a_late_pull_does_not_recover_by_a_trickle_while_it_waits_for_containerd(pace, is_late):
+    schedule = Schedule()
+    schedule.advance(BOUND, RATES, requests=1, in_transit=0)
+
+    schedule.record(received=int(pace * RATES.total * TICK))
+    schedule.advance(0.0, RATES, requests=1, in_transit=0)
+
+    assert schedule.is_late(spare=0.0) == is_late
+
+
 def test_a_limit_on_each_connection_makes_the_largest_blob_decide():
     assert Rates(total=30, per_blob=10).seconds_for([100, 10, 10], slots=3) == 10
 
