@@ -36,7 +36,7 @@ TRIAL_GRACE: Final = 3.0
 """Seconds by which a write of a trial may take longer than a write of the peers' bytes."""
 
 RETRY_BACKOFF: Final = 2.0
-"""After a lost trial, a pull's age must grow by this factor before its next trial."""
+"""After a lost trial, a pull's time of reading from peers must grow by this factor before its next trial."""
 
 CHEAP_BYTES: Final = 16 << 20
 CHEAP_SHARE: Final = 0.1
@@ -110,6 +110,9 @@ class Pull:
         """
 
         self._started_at = self._retry_at = now
+        self._read_for = 0.0
+        """The seconds for which the pull has read from peers. Its own downloads say nothing about them."""
+
         self._peers = Meter()
         """The bytes per second and request since the pull last kept pace."""
 
@@ -281,6 +284,8 @@ class Pull:
         self._estimate.advance(now, seconds, node)
         self._history.received(self._from_peers / max(TICK_INTERVAL, now - self._started_at))
         self._peers.add(seconds=seconds * requests)
+        if requests:
+            self._read_for += seconds
         keeps_pace = self.state is State.READING and self.schedule.behind <= 0
         if keeps_pace and self._peers.seconds >= LAP_SECONDS * requests > 0:
             self._peers = Meter()
@@ -387,7 +392,7 @@ class Pull:
         self._back_off(now)
 
     def _back_off(self, now: float) -> None:
-        self._retry_at = self._started_at + RETRY_BACKOFF * (now - self._started_at)
+        self._retry_at = now + (RETRY_BACKOFF - 1) * self._read_for
 
     def _move(self, reason: Reason, now: float) -> None:
         sources, target, _ = TRANSITIONS[reason]

@@ -216,7 +216,7 @@ COMMON = Image("registry.test/m:v1", layers("m", *[12 * MB] * 5, 30 * MB), held_
 other_holders_are_slow_too = with_measured_registry(
     [Node(up=0.5), Node(), *[Node(up=0.5)] * 7], COMMON, *herd(COMMON, [1]), per_connection=20
 )
-TEN = Image("registry.test/ten:v1", layers("equal", *[1.3 * MB] * 10))
+TEN = Image("registry.test/ten:v1", layers("ten", *[1.3 * MB] * 10))
 silent_peers_have_nothing_under_way = Scenario(
     (Node(),) * 3,
     (TEN,),

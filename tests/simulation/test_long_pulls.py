@@ -6,6 +6,7 @@ import pytest
 
 from simulation import long_pulls
 from simulation.oracle import judge
+from simulation.scenario import with_other_digests
 from simulation.verdict import EXCEPTED
 from spegel_gossip.swarm.estimate import PATIENCE
 
@@ -48,7 +49,6 @@ from spegel_gossip.swarm.estimate import PATIENCE
         pytest.param("every_uplink_is_slow", 5, marks=pytest.mark.slow),
         pytest.param("herd_leaves_for_throttled_connections", 1, marks=pytest.mark.slow),
         ("other_holders_are_slow_too", 1),
-        ("silent_peers_have_nothing_under_way", 2),
         ("fast_holder_pauses_beside_a_slow_registry", 0),
         ("lease_holder_is_slow_and_a_trial_hangs", 3),
         ("config_wins_a_trial", 0),
@@ -76,6 +76,16 @@ def test_a_pull_keeps_the_bound_and_spares_the_registry(name, copies):
     assert verdict.findings == []
     assert [one for one in verdict.exceptions if one.rule == EXCEPTED] == []
     assert verdict.copies_of(scenario.images[-1]) <= copies + 0.001
+
+
+@pytest.mark.parametrize("salt", range(6))
+def test_a_pull_leaves_silent_peers_in_time_whatever_the_order_of_its_layers(salt):
+    """In some orders, the peers are silent only near the pull's end, and its first probe comes too early."""
+    verdict = judge(with_other_digests(long_pulls.silent_peers_have_nothing_under_way, salt))
+
+    assert verdict.findings == []
+    assert [one for one in verdict.exceptions if one.rule == EXCEPTED] == []
+    assert verdict.copies <= 2
 
 
 def test_a_registry_that_was_always_slow_is_held_to_its_measured_rate():
