@@ -377,14 +377,19 @@ class Owner:
         names = self._own_copy(rollout, reader, upstream.zone)
         names = names or rollout.mesh(upstream.zone).sources_for(reader.name, is_source)
         if reader.report.is_impatient and not upstream.is_gateway:
-            names += islice(self._holders_elsewhere(rollout, reader, upstream.zone), FARTHER_SOURCES)
+            names += islice(self._holders_elsewhere(rollout, reader, upstream), FARTHER_SOURCES)
         holders = tuple(name_hash(name) for name in names if rollout.nodes[name].role is NodeRole.HOLDING)
         return replace(deal, sources=tuple(map(name_hash, names)), holders=holders)
 
-    def _holders_elsewhere(self, rollout: Rollout, reader: Participant, slow: Zone) -> Iterator[str]:
-        """Yield the holders at other sites that have the same zone label, the nearest first."""
+    def _holders_elsewhere(self, rollout: Rollout, reader: Participant, slow: Participant) -> Iterator[str]:
+        """Yield the holders at other sites that have the same zone label, the nearest first.
+
+        If the reader waits for a lease holder that has no byte yet, a holder in any zone will do. The
+        reader's only other way out is the registry.
+        """
+        has_nothing = slow.role is NodeRole.FETCHING and not slow.report.offset
         for zone in sorted(filter(reader.can_reach, rollout.entry_points), key=reader.zone.rank):
-            if zone != slow and zone.label == slow.label:
+            if zone != slow.zone and (has_nothing or zone.label == slow.zone.label):
                 yield from (
                     one.name for one in rollout.holders[zone].values() if self._is_usable(one, reader)
                 )

@@ -115,3 +115,13 @@ another_tag_has_lost_a_trial = Scenario(
     (Pull(0, 0, BIG_TAG.name), Pull(0.05, 2, BIG_TAG.name), Pull(6, 1, LITTLE_TAG.name)),
     (Registry(per_connection=8),),
 )
+FEW_BYTES = Image("registry.test/app:few", layers("few", 50_000))
+lease_holder_hangs_and_another_zone_has_a_copy = Scenario(
+    (Node(zone="a"), Node(zone="a"), Node(zone="b")),
+    (FEW_BYTES,),
+    (
+        RegistryFault(0, "silent", 25, "blobs", node=0),
+        *(Pull(at, node, FEW_BYTES.name) for at, node in ((0, 0), (0.3, 2), (0.6, 1))),
+    ),
+    (Registry(latency=0.15),),
+)
