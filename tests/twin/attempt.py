@@ -96,6 +96,9 @@ class Situation:
     is_proved: bool = False
     """Whether an earlier pod has already got an image from the cluster in this outage."""
 
+    has_name_failed: bool = False
+    """Whether the queue's latest pull of the name failed in an earlier phase."""
+
     ended_outage: tuple[Fault, ...] = ()
     """The faults of the latest outage that is over."""
 

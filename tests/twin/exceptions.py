@@ -161,7 +161,8 @@ def _wait_for_evidence(attempt, difference):
     is_blocked = attempt.are_probes_blocked and not (attempt.setup.proxy == "required" and has_only_succeeded)
     is_in_doubt = attempt.lasting_faults or has_no_quick_host or is_blocked or attempt.retry
     # A pull that failed in an earlier phase makes this one a retry, which waits for each slow response.
-    is_in_doubt = is_in_doubt or (attempt.situation.ended_outage and attempt.pull.faults)
+    follows_failure = attempt.situation.ended_outage or attempt.situation.has_name_failed
+    is_in_doubt = is_in_doubt or (follows_failure and attempt.pull.faults)
     is_bounded = attempt.mirrored.seconds < 2 * attempt.plain.seconds + EVIDENCE + ALLOWANCE
     return difference.kind == "late" and is_held and is_in_doubt and is_bounded
 

@@ -41,6 +41,7 @@ def play_queue(stage, queue):
     with ThreadPoolExecutor() as pool:
         sides = [pool.submit(_play_side, stage, queue, node) for node in (twins.plain, twins.mirrored)]
     stage.note_requests()
+    failed_names = set()
     for phase, (plain_runs, plain), (runs, mirrored) in zip(
         queue.phases, *(side.result() for side in sides), strict=True
     ):
@@ -48,13 +49,15 @@ def play_queue(stage, queue):
         for number, (pod, run) in enumerate(zip(phase.pods, runs, strict=True)):
             earlier = list(zip(phase.pods, runs[:number], attempts, strict=False))
             faults = tuple(one for one in phase.faults if one.hits(pod.repository))
+            situation = _situation(stage, pod, run, earlier, on_node)
+            name = pod.repository, pod.by_digest
             attempts.append(
                 Attempt(
                     stage.version,
                     stage.setup,
                     stage.story,
                     Pull(pod.login, pod.by_digest, faults),
-                    _situation(stage, pod, run, earlier, on_node),
+                    replace(situation, has_name_failed=name in failed_names),
                     plain_runs[number].result,
                     run.result,
                     _retry(pod, run, earlier, sees_login=stage.setup.checks_logins),
@@ -64,6 +67,11 @@ def play_queue(stage, queue):
             )
             if run.result.is_resolved:
                 stage.note_served(attempts[-1].situation.current, pod.login)
+            if run.result.image:
+                failed_names.discard(name)
+        failed_names |= {
+            (one.pod.repository, one.pod.by_digest) for one in attempts if not one.mirrored.image
+        }
         yield from attempts
         yield Tally(stage.version, stage.setup, stage.story, phase, tuple(attempts), plain, mirrored)
     for node in (twins.plain, twins.mirrored):

@@ -1,6 +1,6 @@
 """Outages with many pods, and responses that have misled the mirror, as fixed scenarios."""
 
-from twin.scenario import Fault, Move, Phase, Pod, Pull, Queue, Scenario, Story
+from twin.scenario import Fault, Move, Phase, Pod, Pull, Queue, Scenario, Setup, Story
 
 
 def _queue(*phases, **story):
@@ -98,6 +98,18 @@ slow_recovery = _partial(
     Phase((Pod(), Pod(after=11.0), Pod(1)), (Fault(504, delay=6.0),)),
     Phase((Pod(2, login="none", after=11.0), *_pods(3, login="none")), (Fault("slow", delay=2.0),)),
 )
+
+slow_after_a_rate_limit = Scenario(
+    (
+        _queue(
+            Phase((Pod(at="node"),), (Fault(429),)),
+            Phase((Pod(at="node", after=11.0),), (Fault("slow", delay=2.0),)),
+            access="private",
+        ),
+    ),
+    Setup(header="Authorization"),
+)
+"""The second pull is a retry, so it waits for a guest's probe and then for a test of the login."""
 
 random_errors = _partial(Phase((*_pods(6, login="none"),) * 3, (Fault(502, share=1 / 3),)))
 

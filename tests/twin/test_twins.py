@@ -45,6 +45,7 @@ TIMED_EXAMPLES = (
     "recovery_from_errors_after_a_move",
     "recovery_from_timeouts",
     "recovery_from_timeouts_after_a_move",
+    "slow_after_a_rate_limit",
 )
 
 
