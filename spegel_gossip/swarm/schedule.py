@@ -22,9 +22,6 @@ BOUND: Final = 3.0
 SLACK: Final = BOUND / 2
 """Seconds that even the smallest pull may wait. The other half of the bound pays for the switch."""
 
-MAX_BEHIND: Final = SLACK + TICK_INTERVAL
-"""A late pull is at least `SLACK` behind. The margin keeps a trickle of bytes from counting as a recovery."""
-
 RESERVE: Final = 1 / 3
 """A margin on the registry's time for the remaining bytes, because a herd is slower than one download."""
 
@@ -75,7 +72,7 @@ class Schedule:
         """The seconds that count against the deadline."""
 
         self.behind = 0.0
-        """How far the pull has recently fallen behind, in seconds, up to `MAX_BEHIND`.
+        """How far the pull has recently fallen behind, in seconds, up to `SLACK`.
 
         Waiting increases it, and arriving bytes decrease it, as in a leaky bucket.
         """
@@ -124,7 +121,9 @@ class Schedule:
         self._received = self._completed = 0
         # Bytes arrive in bursts, so the bucket keeps the credit for one.
         behind = max(self.behind + charged - FACTOR * worth, -FACTOR * in_transit / rate - rates.latency)
-        self.behind = min(MAX_BEHIND, behind if rate < math.inf else self.stalled_for / multiplier)
+        if not seconds and self.behind >= SLACK and FACTOR * worth < TICK_INTERVAL:
+            behind = SLACK  # a trickle is no recovery, even in a tick that is not charged
+        self.behind = min(SLACK, behind if rate < math.inf else self.stalled_for / multiplier)
 
     def forgive(self) -> None:
         """Give a new source time to deliver. The deadline does not move."""
