@@ -46,11 +46,12 @@ def _measure_registry(lab: Lab, rate: float = LINK) -> None:
 
 
 def _held(lab: Lab, layers: Sequence[int] = LAYERS) -> Herd:
-    """Give node A the blobs directly, so that it measures nothing."""
+    """Give node A the blobs directly, so that it measures nothing. Its pull then proves their repository."""
     herd, (holder, reader) = _new_herd(lab, layers), lab.nodes[:2]
     for blob in herd.image.blobs:
         holder.containerd.ingest(blob)
-        reader.wait_holders(blob.digest, holder.name)
+    holder.containerd.pull(herd.reference)
+    reader.wait_holders(herd.reference, holder.name)
     return herd
 
 
