@@ -13,7 +13,7 @@ import trio
 
 from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind, is_shared_topic
 from spegel_gossip.interfaces.keys import PackedKey, pack_key
-from spegel_gossip.interfaces.messages import decode_saved
+from spegel_gossip.interfaces.messages import capped, decode_saved
 from spegel_gossip.interfaces.routing import PurgeOf
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.directory.engine import Directory
@@ -114,7 +114,7 @@ class FactTable:
         return _newest(self._own.get(key), self._copies.get(key))
 
     def publish(self, key: FactKey, fact: Fact) -> None:
-        fact = replace(fact, version=max(0, min(fact.version, MAX_U64)))
+        fact = replace(fact, version=max(0, capped(fact.version)))
         if self.is_purged(key, fact):
             self._remember_purge(key, fact)
             self.withdraw(key)
