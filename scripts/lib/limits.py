@@ -13,7 +13,7 @@ ROWS = [
     ("blobs in containerd's content store", "stores.containerd", "MAX_LISTED_BLOBS", "The mirror ignores further blobs, and the log says so. A node normally reaches the limit on published records first."),
     ("bytes of a manifest", "oci", "MAX_MANIFEST_BYTES", "The image is not shared, and the log says so."),
     ("records that the mirror publishes", "routing.directory", "MAX_OWN_RECORDS", "Further blobs are not shared, and the metric `spegel_gossip_directory_records_refused_total` rises. Records of tags and facts are still published, up to twice this limit."),
-    ("records that the mirror stores for other mirrors", "routing.directory", "MAX_RECORDS", "The same metric rises, and pulls anywhere in the cluster may fail to find some blobs."),
+    ("records that the mirror stores for other mirrors", "routing.directory", "MAX_RECORDS", "The metric `spegel_gossip_directory_records_refused_total` rises, and pulls anywhere in the cluster may fail to find some blobs."),
     ("facts about images that the node has removed, in total", "routing.lookup", "MAX_UNHELD_FACTS", "The mirror forgets old facts about removed images, and the metric `spegel_gossip_facts_evicted_total` rises."),
     ("facts of a single type (such as the digests of tags) about removed images", "routing.lookup", "MAX_DURABLE_FACTS", "The mirror forgets the oldest fact of that type."),
     ("declared outages, current and past", "membership", "MAX_TOPICS", "The mirror forgets the oldest outage that has ended. At most 255 outages can be in effect at once, and `outage start` fails beyond that."),

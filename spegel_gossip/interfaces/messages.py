@@ -46,11 +46,12 @@ class WireStruct(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 def encode(message: object) -> bytes:
-    """Encode a message. Text from outside must have passed `without_surrogates`, and a sum `capped`."""
+    """Encode a message. First pass outside text through `without_surrogates`, and sums through `capped`."""
     return msgspec.msgpack.encode(message)
 
 
 def capped(number: int) -> int:
+    """Limit a number to the largest `Unsigned`."""
     return min(number, _MAX_UNSIGNED)
 
 

@@ -111,7 +111,7 @@ class Pull:
 
         self._started_at = self._retry_at = now
         self._read_for = 0.0
-        """The seconds for which the pull has read from peers. Its own downloads say nothing about them."""
+        """The seconds for which the pull has read from peers. Time at the registry does not count."""
 
         self._peers = Meter()
         """The bytes per second and request since the pull last kept pace."""

@@ -22,7 +22,7 @@ from spegel_gossip.oci.reference import Reference
 OFFER_PATH: Final = "/spares/offer"
 
 _MAX_TIME_MS: Final = 2**63
-"""A later time could be rounded up to one that no message can pass on."""
+"""The latest accepted time of an image. As a float, a later time could round up beyond `Unsigned`."""
 
 
 class Reply(IntEnum):
