@@ -32,7 +32,7 @@ Unsigned = Annotated[int, msgspec.Meta(ge=0)]
 A sum of such integers can be larger, and so can one in a file. `capped` and `decode_saved` limit them.
 """
 
-_MAX_UNSIGNED = 2**64 - 1
+MAX_UNSIGNED = 2**64 - 1
 
 FIRST_SWARM_TAG = 32
 """The swarm's messages share a channel with the directory's, which have lower tags."""
@@ -52,7 +52,7 @@ def encode(message: object) -> bytes:
 
 def capped(number: int) -> int:
     """Limit a number to the largest `Unsigned`."""
-    return min(number, _MAX_UNSIGNED)
+    return min(number, MAX_UNSIGNED)
 
 
 def _all_capped(value: object) -> object:

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from spegel_gossip.errors import DecodeError
 from spegel_gossip.interfaces.keys import PackedKey, pack_key, token_of, unpack_key_untrusted
+from spegel_gossip.interfaces.messages import MAX_UNSIGNED
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.routing.directory.codec import (
@@ -25,7 +26,6 @@ from spegel_gossip.routing.directory.messages import (
     MAX_HOLDERS_ANSWERED,
     MAX_LOOKUP_KEYS,
     MAX_TAG_VERSIONS,
-    MAX_U64,
     MAX_VERSION_HOLDERS,
     MAX_WHY,
     Advertise,
@@ -46,7 +46,7 @@ from spegel_gossip.routing.directory.messages import (
     encode_note,
 )
 
-u64 = st.integers(0, MAX_U64)
+u64 = st.integers(0, MAX_UNSIGNED)
 u32 = st.integers(0, 0xFFFFFFFF)
 kinds = st.integers(0, 0xFF)
 digests = st.one_of(
@@ -139,7 +139,7 @@ def test_random_bytes_raise_decode_error_only(data: bytes) -> None:
 JSONLIKE = st.recursive(
     st.none()
     | st.booleans()
-    | st.integers(-1, MAX_U64)
+    | st.integers(-1, MAX_UNSIGNED)
     | st.floats()
     | st.binary(max_size=40)
     | st.text(max_size=5),
@@ -201,7 +201,7 @@ def test_a_digest_is_its_own_token(digest: Digest) -> None:
 @given(st.integers(4, 255), st.binary(min_size=1, max_size=100))
 def test_an_unknown_key_kind_has_a_token_but_does_not_parse(kind: int, rest: bytes) -> None:
     packed = PackedKey(bytes((kind,)) + rest)
-    assert 0 <= token_of(packed) <= MAX_U64
+    assert 0 <= token_of(packed) <= MAX_UNSIGNED
     with pytest.raises(DecodeError):
         unpack_key_untrusted(packed)
 

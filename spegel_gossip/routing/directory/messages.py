@@ -18,8 +18,6 @@ from msgspec import Meta
 from spegel_gossip.interfaces.keys import MAX_PACKED_KEY, MIN_PACKED_KEY, PackedKey
 from spegel_gossip.interfaces.messages import Unsigned, WireStruct
 
-MAX_U64: Final = (1 << 64) - 1
-
 U8 = Annotated[int, Meta(ge=0, lt=1 << 8)]
 U32 = Annotated[int, Meta(ge=0, lt=1 << 32)]
 WireKey = Annotated[PackedKey, Meta(min_length=MIN_PACKED_KEY, max_length=MAX_PACKED_KEY)]

@@ -13,11 +13,11 @@ import trio
 
 from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind, is_shared_topic
 from spegel_gossip.interfaces.keys import PackedKey, pack_key
-from spegel_gossip.interfaces.messages import capped, decode_saved
+from spegel_gossip.interfaces.messages import MAX_UNSIGNED, capped, decode_saved
 from spegel_gossip.interfaces.routing import PurgeOf
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.directory.engine import Directory
-from spegel_gossip.routing.directory.messages import MAX_U64, KeyResult
+from spegel_gossip.routing.directory.messages import KeyResult
 from spegel_gossip.routing.lookup import metrics
 from spegel_gossip.routing.lookup.views import digest_of
 from spegel_gossip.util.multimap import MultiMap
@@ -312,7 +312,7 @@ def _parse_untrusted(data: bytes) -> _SavedFacts:
         return [
             (FactKey(FactKind(row.kind), row.subject), Fact(row.version, Digest.parse(row.digest)))
             for row in rows
-            if row.kind in list(FactKind) and row.subject.isascii() and 0 <= row.version < MAX_U64
+            if row.kind in list(FactKind) and row.subject.isascii() and 0 <= row.version < MAX_UNSIGNED
         ]
 
     file = decode_saved(data, _File, what=FILE_NAME)
