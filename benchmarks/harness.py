@@ -57,7 +57,9 @@ class Bench:
     """How many times to repeat a timed measurement."""
 
     failed_parts: list[str] = field(default_factory=list)
-    missed_targets: list[str] = field(default_factory=list)
+    missed_targets: dict[str, list[str]] = field(default_factory=dict)
+    """The targets that each part missed in its latest result."""
+
     finished_parts: list[str] = field(default_factory=list)
     _figures: dict[str, Figure] = field(default_factory=dict)
     _targets: dict[str, Target] = field(default_factory=dict)
@@ -81,7 +83,7 @@ class Bench:
             self.report_failure(name)
             return
         self.finished_parts.append(name)
-        self.missed_targets += [f"{name}: {key}" for key, target in self._targets.items() if not target.ok]
+        self.missed_targets[name] = [key for key, target in self._targets.items() if not target.ok]
         if self.path is not None:
             self._save(self.path, name)
 
@@ -161,13 +163,14 @@ def run(name: str, description: str, measure: Callable[[Bench], None]) -> None:
     rounds = 1 if flags.short else flags.rounds
     bench = Bench(path, product_commit(ROOT), flags.seed, flags.short, flags.only, rounds)
     measure(bench)
-    for target in bench.missed_targets:
+    missed = [f"{part}: {key}" for part, keys in bench.missed_targets.items() for key in keys]
+    for target in missed:
         bench.progress(f"missed target: {target}")
     if bench.failed_parts:
         sys.exit(f"failed parts: {', '.join(bench.failed_parts)}")
     if not bench.finished_parts:
         parser.error(f"no part matches {flags.only!r}; see --help for the part names")
-    sys.exit(1 if flags.strict and bench.missed_targets else 0)
+    sys.exit(1 if flags.strict and missed else 0)
 
 
 def machine() -> str:

@@ -44,6 +44,14 @@ def test_a_run_replaces_only_the_parts_that_it_completes(tmp_path):
     assert bench.failed_parts == ["failed"]
 
 
+def test_only_a_parts_latest_result_can_miss_a_target():
+    bench = make_bench(None, "commit")
+    for part, copies in ("improves", 2), ("improves", 1), ("worsens", 1), ("worsens", 2):
+        with bench.part(part):
+            bench.at_most("copies", copies, 1)
+    assert bench.missed_targets == {"improves": [], "worsens": ["copies"]}
+
+
 @pytest.mark.parametrize(
     ("only", "expected"),
     [
