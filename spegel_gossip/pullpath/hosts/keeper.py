@@ -24,7 +24,7 @@ from spegel_gossip.pullpath.hosts.files import (
 )
 from spegel_gossip.pullpath.hosts.link import LinkError, create_link
 from spegel_gossip.pullpath.hosts.nerdctl import visible_directories
-from spegel_gossip.pullpath.hosts.plan import HostsEntry, HostsState
+from spegel_gossip.pullpath.hosts.plan import ADD_OWN_ENTRY, HostsEntry, HostsState
 from spegel_gossip.pullpath.hosts.settling import NEW_FOLDER_GRACE, Settling, remaining_grace
 from spegel_gossip.pullpath.hosts.watch import POLL_INTERVAL, Watch
 from spegel_gossip.util.findings import Check, Finding, format_names
@@ -304,8 +304,7 @@ class HostsKeeper:
         elif contested:
             yield Check.HOSTS_WRITTEN.warn(
                 f"another program keeps removing the mirror from {format_names(contested)}",
-                "stop that program, or have it list the mirror as the first host; the warning ends within "
-                "two minutes",
+                f"stop that program, or have it {ADD_OWN_ENTRY}; the warning ends within two minutes",
             )
         elif blocked and (obstacle := blocked[0].obstacle):
             others = f" (and {len(blocked) - 1} more: see `spegel-gossip hosts show`)" if blocked[1:] else ""

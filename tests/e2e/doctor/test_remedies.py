@@ -5,13 +5,13 @@ from dataclasses import replace
 
 import pytest
 
+from kube.documents import code_block
 from lab import images
 from lab.kubelet import pull
 from lab.platforms import (
     CERTS,
     DEPLOY,
     DISCARDS,
-    MIRROR,
     default_chart,
     platform_like,
 )
@@ -177,12 +177,12 @@ def test_a_program_that_keeps_removing_the_mirror_can_list_it_instead(start):
     node.write(file, "# mine\n")
 
     def undo_repair():
-        if MIRROR in node.path(file).read_text():
+        if "[host." in node.path(file).read_text():
             node.write(file, "# mine\n")
-        return "list the mirror as the first host" in str(node.problems())
+        return "have it add the mirror's entry" in str(node.problems())
 
     wait_until(undo_repair, what="the conflict", logs=[node.log])
-    node.write(file, f'[host."{MIRROR}"]\n')
+    node.write(file, code_block("docs/reference/hosts-toml.md", "http://127.0.0.1", language="toml"))
 
     wait_until(lambda: not node.problems(), what="a clean doctor", timeout=150)
 
