@@ -24,7 +24,7 @@ def running_flux(cluster: KubeCluster) -> Iterator[Path]:
     """Run helm-controller, and yield its log. It gets its charts from the two functions below."""
     controller, charts = program("helm-controller", "flux"), cluster.directory / "charts"
     _prepare(cluster, "flux-system", controller.parent / "crds")
-    charts.mkdir()
+    charts.mkdir(exist_ok=True)
     with (
         _running(
             cluster,
@@ -105,7 +105,7 @@ def running_argo_cd(cluster: KubeCluster) -> Iterator[Path]:
     """Run the application controller, the repo server and Redis, and yield the controller's log."""
     argocd, home = program("argocd", "argocd"), cluster.directory / "argocd"
     _prepare(cluster, "argocd", argocd.parents[1] / "crds")
-    home.mkdir()
+    home.mkdir(exist_ok=True)
     own = {"namespace": "argocd", "labels": {"app.kubernetes.io/part-of": "argocd"}}
     anything = {
         "sourceRepos": ["*"],
@@ -160,8 +160,9 @@ def commit_copy(directory: Path, repository: Path) -> str:
 
 
 def _prepare(cluster: KubeCluster, namespace: str, crds: Path) -> None:
-    cluster.kubectl("create", "namespace", namespace)
-    cluster.kubectl("create", f"--filename={crds}")
+    """Create a controller's namespace and CRDs, unless an earlier test in this cluster has done so."""
+    cluster.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}})
+    cluster.kubectl("apply", "--server-side", f"--filename={crds}")
     # kubectl fails on a CRD that has no conditions yet.
     established = ("wait", "--for=condition=Established", f"--filename={crds}")
     wait_until(lambda: holds_yet(lambda: bool(cluster.kubectl(*established))), what="the CRDs")
