@@ -47,6 +47,7 @@ def test_a_mirror_that_starts_in_an_outage_surveys_its_images_afterwards(bench):
 
     bench.registry.start(tokens=bench.tokens)
     bench.wait_covered("v1", timeout=120)
+    wait_until(lambda: bench.holder.saved_facts("reached"), what="a probe to reach the registry")
     bench.registry.stop()
 
     bench.assert_covered(image)

@@ -132,6 +132,21 @@ async def test_containerd_asks_where_a_probe_has_never_got_through(start, result
     assert node.containerd.asked_as_guest == [IMAGE]
 
 
+async def test_a_registry_that_returns_between_the_probe_and_the_test_pull_can_have_an_outage(start):
+    node = start(policy="public", is_reached=False)
+
+    async def find_it_back(*_):
+        node.result = FOUND
+        return ProbeOutcome.FOUND
+
+    node.containerd.ask_as_guest = find_it_back
+    assert await opens(node, REFUSED)
+
+    node.result = REFUSED
+
+    assert await node.attempts(1) == [True]
+
+
 async def test_the_cluster_waits_for_each_request_of_a_refused_test_pull(start):
     node = start(is_reached=False)
     node.result, node.containerd.guest_outcome = REFUSED, ProbeOutcome.DENIED
