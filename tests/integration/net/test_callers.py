@@ -4,6 +4,7 @@ import errno
 import os
 import socket
 import struct
+import threading
 from contextlib import ExitStack, contextmanager
 from types import SimpleNamespace
 
@@ -100,7 +101,7 @@ async def test_requests_from_one_cgroup_share_one_search_outside_the_event_loop(
     searches = []
 
     def search(tree, cgroup):
-        searches.append(trio.lowlevel.in_trio_task())
+        searches.append(threading.current_thread() is threading.main_thread())
         return "/found"
 
     lookup = CallerLookup((await CallerLookup.open()).own, tmp_path)
