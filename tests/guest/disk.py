@@ -18,6 +18,7 @@ _SOURCES = (
     "README.md",
     "LICENSE",
     "spegel_gossip",
+    "plugin",
     "deploy",
     "scripts",
     "tests",
