@@ -90,6 +90,9 @@ def _taken_for_a_guest(attempt, difference):
 
 def _old_address(attempt, difference):
     situation = attempt.situation
+    if difference.kind == "false finding" and "considered down" in difference.detail:
+        lacks_cover = attempt.setup.policy == "public" and attempt.story.access not in {"open", "public"}
+        return situation.unseen_moves and lacks_cover and not attempt.is_by_cluster
     is_hidden = attempt.story.has_settings and any(
         move.host == "token" and move.old_address in {503, "web page"} for move in situation.unseen_moves
     )

@@ -32,6 +32,10 @@ _FIX_PROBES: Final = (
     "certificates as containerd"
 )
 
+_FIX_BROKEN_PROBES: Final = (
+    f"restart the mirror if the node's /etc/hosts or resolv.conf has changed; otherwise {_FIX_PROBES}"
+)
+
 MAX_RECHECKED_REPOSITORIES: Final = 16
 """Failing repositories of one registry that one `doctor` probes again."""
 
@@ -194,7 +198,7 @@ class RegistryReporter:
             return _RegistryProblem(
                 f"{name} is considered down",
                 f" ({detail}); the cluster serves the images that have cover",
-                f"check the registry; if it is up, {_FIX_PROBES}",
+                f"check the registry; if it is up, {_FIX_BROKEN_PROBES}",
             )
         if result.has_unknown_hosts and run.is_awaited:
             return _RegistryProblem(
@@ -208,8 +212,7 @@ class RegistryReporter:
             return _RegistryProblem(
                 f"containerd reaches {name} but the mirror's probes do not",
                 ", so outages go undetected",
-                "restart the mirror if the node's /etc/hosts or resolv.conf has changed; otherwise "
-                f"{_FIX_PROBES}",
+                _FIX_BROKEN_PROBES,
             )
         if any(one.opinion is Opinion.UNSURE for one in known.evidence.runs(trio.current_time())):
             return _RegistryProblem(
