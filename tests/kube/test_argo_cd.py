@@ -4,7 +4,6 @@ import pytest
 
 from kube import gitops
 from kube.documents import code_block
-from kube.release import NAMESPACE
 from kubelab.cluster import ROOT
 from kubelab.gitops import commit_copy, merged, running_argo_cd
 
@@ -34,8 +33,6 @@ def argo(cluster, controller_log, tmp_path):
     assert managed.linked_nodes() == ["n1", "n2"]
     yield managed
     managed.delete()
-    # Helm would refuse to install over the key that was made by hand.
-    cluster.kubectl("delete", "namespace", NAMESPACE, "--ignore-not-found")
 
 
 def wait_synced(argo, kind):
