@@ -1,9 +1,11 @@
 """`doctor IMAGE` after a pull that began at a slow peer, and ended at the registry."""
 
+import json
+
 import pytest
 
 from lab import images, kubelet
-from lab.process import wait_until
+from lab.process import CommandError, wait_until
 from spegel_gossip.diagnostics.doctor.image import SLOW_SECONDS
 
 pytestmark = pytest.mark.matrix
@@ -15,10 +17,11 @@ def test_the_slow_peer_is_blamed_although_the_registry_sent_most_of_the_layer(la
     holder, node = lab.nodes
     kubelet.enable_cri(lab.nodes)
     lab.start_nodes()
-    name = lab.registry.push(images.image(16500, [12 * images.MIB]), "team/app", "v1")
+    name = lab.registry.push(images.image(16500, [16 * images.MIB]), "team/app", "v1")
     assert kubelet.pull(holder, name).image_id
     node.wait_holders(name, holder.name)
-    holder.namespace.limit_bandwidth(400, upload=1)
+    # On a slower link, the queue would delay gossip by seconds, and the node would leave the peer by itself.
+    holder.namespace.limit_bandwidth(400, upload=4)
 
     def record():
         return node.admin("/explain", image=name).get("pull", {})
@@ -27,8 +30,12 @@ def test_the_slow_peer_is_blamed_although_the_registry_sent_most_of_the_layer(la
         wait_until(lambda: record().get("seconds", 0) > SLOW_SECONDS, what="a slow pull", logs=[node.log])
         holder.stop()
         assert kubelet.outcome_of(pulling).image_id
-    wait_until(lambda: record()["state"] == "whole", what="the end of the pull", logs=[node.log])
+    wait_until(lambda: record().get("state") == "whole", what="the end of the pull", logs=[node.log])
 
-    findings = node.cli_json("doctor", name)["findings"]
+    try:
+        printed = node.cli("doctor", name, "--json")
+    except CommandError as failure:  # The check `seeds` may fail, because the only seed has stopped.
+        printed = failure.output
+    findings = json.loads(printed)["findings"]
     assert record()["upstream"] > record()["peers"]
     assert [one["image_cause"]["code"] for one in findings if "image_cause" in one] == ["slow-peers"]
