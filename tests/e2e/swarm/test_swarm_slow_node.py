@@ -13,7 +13,7 @@ SIZE = 80_000_000
 
 
 def finished_pull(node, reference):
-    """The mirror learns of a pull's end from containerd's event, which can follow the client's return."""
+    """Wait for a pull's record, because the mirror may learn of the pull's end later than the client."""
 
     def record():
         return node.admin("/explain", image=reference).get("pull", {})
