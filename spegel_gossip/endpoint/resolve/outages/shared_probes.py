@@ -212,6 +212,14 @@ class ProbeRunner:
             run.done.set()
         return run
 
+    def recheck(self, name: Reference) -> None:
+        """Probe again after containerd has reached a registry to which a probe could not connect.
+
+        The registry may have returned in between. Until a probe reaches it, its next outage would look like a
+        firewall that blocks only probes.
+        """
+        self.start(name, ProbeKind.PING)
+
     def _is_current(self, run: ProbeRun, now: float) -> bool:
         """Return whether a running probe has only just begun, and is not outdated by a newer failure.
 
