@@ -5,7 +5,7 @@ import json
 import pytest
 
 from lab import images, kubelet
-from lab.process import CommandError, wait_until
+from lab.process import wait_until
 from spegel_gossip.diagnostics.doctor.image import SLOW_SECONDS
 
 pytestmark = pytest.mark.matrix
@@ -23,19 +23,17 @@ def test_the_slow_peer_is_blamed_although_the_registry_sent_most_of_the_layer(la
     # On a slower link, the queue would delay gossip by seconds, and the node would leave the peer by itself.
     holder.namespace.limit_bandwidth(400, upload=4)
 
-    def record():
-        return node.admin("/explain", image=name).get("pull", {})
-
     with kubelet.pulling(node, name) as pulling:
-        wait_until(lambda: record().get("seconds", 0) > SLOW_SECONDS, what="a slow pull", logs=[node.log])
+        wait_until(
+            lambda: node.pull_record(name).get("seconds", 0) > SLOW_SECONDS,
+            what="a slow pull",
+            logs=[node.log],
+        )
         holder.stop()
         assert kubelet.outcome_of(pulling).image_id
-    wait_until(lambda: record().get("state") == "whole", what="the end of the pull", logs=[node.log])
+    record = node.wait_pull(name)
 
-    try:
-        printed = node.cli("doctor", name, "--json")
-    except CommandError as failure:  # The check `seeds` may fail, because the only seed has stopped.
-        printed = failure.output
+    _, printed = node.doctor(name, "--json")  # The check `seeds` may fail, because the only seed has stopped.
     findings = json.loads(printed)["findings"]
-    assert record()["upstream"] > record()["peers"]
+    assert record["upstream"] > record["peers"]
     assert [one["image_cause"]["code"] for one in findings if "image_cause" in one] == ["slow-peers"]

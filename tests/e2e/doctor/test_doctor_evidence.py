@@ -13,7 +13,7 @@ import pytest
 from lab import images
 from lab.kubelet import enable_cri, pull
 from lab.node import MIRROR_PORT, PEER_PORT
-from lab.process import WAIT_TIMEOUT, CommandError, wait_until
+from lab.process import WAIT_TIMEOUT, wait_until
 from lab.registry import HOST, REGISTRY_PORT
 
 SEEDS = itertools.count(3500)
@@ -33,10 +33,7 @@ def push(lab, image=None):
 
 
 def doctor(node, *arguments):
-    try:
-        status, output = 0, node.cli("doctor", *arguments)
-    except CommandError as error:
-        status, output = error.returncode, error.output
+    status, output = node.doctor(*arguments)
     print(node.name, status, *output.splitlines()[-4:], sep="\n")  # noqa: T201
     return status, output
 

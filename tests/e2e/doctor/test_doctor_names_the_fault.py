@@ -326,13 +326,6 @@ CASES = [
 ]
 
 
-def doctor(node: Node, *arguments: str) -> tuple[int, str]:
-    try:
-        return 0, node.cli("doctor", *arguments)
-    except CommandError as error:
-        return error.returncode, error.output
-
-
 def problems(node: Node) -> list[dict[str, str]] | None:
     """Return the warnings and failures, or None if the node is not running."""
     try:
@@ -351,7 +344,7 @@ def knows(node: Node, words: str, flags: Sequence[str]) -> bool:
         return any(words in one["summary"] for one in node.admin("/findings")["findings"])
     except OSError:
         # A node that is still starting will respond soon, so it is too early to run `doctor`.
-        return not node.process.is_running() and words in doctor(node, *flags)[1]
+        return not node.process.is_running() and words in node.doctor(*flags)[1]
 
 
 @pytest.mark.parametrize("stage", ["report", pytest.param("remedy", marks=pytest.mark.matrix)])
@@ -366,7 +359,7 @@ def test_doctor_reports_the_fault_until_its_remedy_is_followed(lab: Lab, fault: 
             what=f"a doctor that says {fault.says!r}",
             logs=[node.log],
         )
-        _, output = doctor(node, *flags)
+        _, output = node.doctor(*flags)
         lines = output.splitlines()
         (at,) = [number for number, line in enumerate(lines) if fault.says in line]
         print(f"{fault.name}: after {seconds:.1f} s\n{lines[at]}\n{lines[at + 1]}")  # noqa: T201 - for -rP
@@ -394,7 +387,7 @@ def test_the_setting_that_excludes_an_image_is_reported(lab: Lab) -> None:
     a = lab.nodes[0]
     lab.start_nodes("--registry-filter=/secret/", nodes=[a])
 
-    _, output = doctor(a, "registry.lab/secret/app:v1")
+    _, output = a.doctor("registry.lab/secret/app:v1")
 
     assert "comes from the registry: --registry-filter /secret/ excludes this image" in output
 
@@ -412,7 +405,7 @@ def test_containerds_broken_route_to_the_registry_is_reported(
         with pytest.raises(CommandError):
             a.containerd.pull(reference)
 
-    _, output = doctor(a, reference)
+    _, output = a.doctor(reference)
 
     a.containerd.stop()
     assert f"through the proxy {b.address}:{PEER_PORT}" in output

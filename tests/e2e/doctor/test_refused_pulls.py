@@ -16,7 +16,6 @@ from lab import images, kubelet
 from lab.containerd import BOTH
 from lab.front import Front
 from lab.harbor import LOGIN, NO_DATABASE, NOT_CACHED, VULNERABLE, Harbor
-from lab.process import CommandError
 
 pytestmark = pytest.mark.matrix
 
@@ -34,10 +33,7 @@ def front(shared_lab):
 
 
 def why(node, reference, error):
-    try:
-        report = node.cli_json("doctor", reference)
-    except CommandError as failure:
-        report = json.loads(failure.output)
+    report = json.loads(node.doctor(reference, "--json")[1])
     findings = [one for one in report["findings"] if one["check"] == "image"]
     mirror = MirrorAccount(
         explained=node.admin("/explain", image=reference), now=time.time(), findings=findings.copy

@@ -76,7 +76,7 @@ def test_a_file_that_a_script_skipped_because_the_mirror_had_created_it(lab, sta
     assert "unknown authority" in pull(node, IMAGE).error
 
     assert "have it overwrite it" in wait_for(node, f"{file}, which the mirror created")
-    assert f"{file}, which the mirror created" in unwrapped(node.doctor(IMAGE))
+    assert f"{file}, which the mirror created" in unwrapped(node.doctor(IMAGE)[1])
     node.write(file, CA)
 
     wait_healthy(node)
@@ -89,14 +89,14 @@ def test_a_ca_that_is_only_in_the_nodes_store(lab, start, tmp_path, is_private):
     node = start(count=2, image_has_lab_ca=False)
     assert pull(node, f"{HOST}/team/typo", (USER, PASSWORD)).error
 
-    output = unwrapped(node.doctor(IMAGE))
+    output = unwrapped(node.doctor(IMAGE)[1])
     assert "mount the node's CA bundle" in output
     assert "hosts.toml" not in output
     manual = "".join(page.read_text() for page in DEPLOY.parent.glob("docs/**/*.md"))
     upgrade(node, re.search(r"(?ms)^#+ A private CA$.*?```yaml\n(.*?)```", manual)[1], tmp_path)
     node.wait_members("a", "b")
 
-    assert f"ok    {IMAGE}: a pull goes to the registry" in node.doctor(IMAGE)
+    assert f"ok    {IMAGE}: a pull goes to the registry" in node.doctor(IMAGE)[1]
 
 
 def test_a_registry_that_has_recovered_is_no_longer_down(lab, start):
@@ -125,7 +125,7 @@ def test_a_default_containerd_needs_the_link(lab, start, tmp_path):
 
     wait_healthy(node)
     assert herd_copies(lab, [node], seed=2) == 1
-    assert "through the link" in node.doctor()
+    assert "through the link" in node.doctor()[1]
 
 
 @pytest.mark.matrix
@@ -192,7 +192,7 @@ def test_the_name_of_a_pod_is_not_sent_to_docker_hub(lab, start, name):
     node = start()
     lab.registry.forget()
 
-    output = unwrapped(node.doctor(name))
+    output = unwrapped(node.doctor(name)[1])
 
     assert "takes an image, not a pod" in output
     assert lab.registry.requests() == []

@@ -48,7 +48,7 @@ def test_the_pull_is_running_until_the_snapshotter_fails(shared_lab, snapshotter
     name = shared_lab.registry.push(images.image(16550), "team/lazy", "v1")
 
     def state():
-        return node.admin("/explain", image=name).get("pull", {}).get("state")
+        return node.pull_record(name).get("state")
 
     with kubelet.pulling(node, name) as pulling:
         wait_until(began.is_set, what="the snapshotter to get a layer", logs=[node.containerd.log])

@@ -52,13 +52,6 @@ def with_bad_tar():
     return ending_with(junk, junk.digest)
 
 
-def wait_state(node, name, state):
-    def has_state():
-        return node.admin("/explain", image=name).get("pull", {}).get("state") == state
-
-    wait_until(has_state, what=f"the pull of {name} to be {state}", logs=[node.log])
-
-
 def other_pulls(node):
     return node.admin("/explain", image="registry.lab/team/queued:v1").get("other_pulls", [])
 
@@ -68,7 +61,7 @@ def test_a_pull_that_has_failed_in_unpacking_is_not_running(shared_lab, node, im
     name = push(shared_lab, image())
     assert kubelet.pull(node, name).error
 
-    wait_state(node, name, "failed")
+    node.wait_pull(name, "failed")
 
     findings = node.cli_json("doctor", name)["findings"]
     causes = {one["image_cause"]["code"] for one in findings if "image_cause" in one}
@@ -94,7 +87,7 @@ def test_a_stalled_pull_is_running_beside_a_failed_one(shared_lab, node, is_coll
             node.containerd.ingest(invalid.blobs[0])
         with kubelet.pulling(node, stalled) as pulling:
             try:
-                wait_state(node, stalled, "stopped")
+                node.wait_pull(stalled, "stopped")
                 running = other_pulls(node)
             finally:
                 resumed.set()
@@ -110,7 +103,7 @@ def test_slow_unpacking_is_no_failure(shared_lab, node):
     with kubelet.pulling(node, name) as pulling:
 
         def is_done():
-            states.add(node.admin("/explain", image=name).get("pull", {}).get("state"))
+            states.add(node.pull_record(name).get("state"))
             return pulling.done()
 
         wait_until(is_done, what="the pull", logs=[node.log])

@@ -139,7 +139,7 @@ def assert_images(outcomes, expected):
 
 
 def doctor(node, *arguments):
-    return " ".join(node.doctor(*arguments).split())
+    return " ".join(node.doctor(*arguments)[1].split())
 
 
 @pytest.mark.timeout(600)

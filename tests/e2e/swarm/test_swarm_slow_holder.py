@@ -29,7 +29,7 @@ def test_the_pull_continues_at_the_registry(lab):
     assert sum(one["counts"]["bypassed"] for one in lab.leases()) == 1
     reader = lab.nodes[1]
     assert reader.metrics()["spegel_gossip_transfer_pull_transitions_total"] >= 4
-    (trial,) = reader.admin("/explain", image=f"{HOST}/slow/holder980:latest")["pull"]["trials"]
+    (trial,) = reader.pull_record(f"{HOST}/slow/holder980:latest")["trials"]
     assert "MB/s per blob" in trial
 
 

@@ -5,21 +5,10 @@ import pytest
 from e2e import herds
 from e2e.herds import Herd
 from lab import images
-from lab.process import wait_until
 from spegel_gossip.probes.sample import SAMPLE_BYTES
 
 NODES = 3
 SIZE = 80_000_000
-
-
-def finished_pull(node, reference):
-    """Wait for a pull's record, because the mirror may learn of the pull's end later than the client."""
-
-    def record():
-        return node.admin("/explain", image=reference).get("pull", {})
-
-    wait_until(lambda: record().get("state") == "whole", what="the pull's record", logs=[node.log])
-    return record()
 
 
 def start_and_measure(lab, *, seed):
@@ -80,7 +69,7 @@ def test_a_node_that_has_been_slow_gives_way_and_says_so(lab):
     reasons = []
     for seed in (988, 989):
         slow.containerd.pull(reference := lab.registry.push(images.image(seed, [SIZE // 4]), f"slow/{seed}"))
-        reasons.append(finished_pull(slow, reference)["gave_way"])
+        reasons.append(slow.wait_pull(reference)["gave_way"])
 
     assert "its best rate is" in reasons[0]
     assert reasons[1] != reasons[0]  # It has found out that its link is fast again.

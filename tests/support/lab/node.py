@@ -18,7 +18,7 @@ from lab.cgroups import mount_version_2
 from lab.containerd import Containerd
 from lab.cover import cover_in
 from lab.network import API_SERVER_ADDRESS, Namespace
-from lab.process import WAIT_TIMEOUT, Process, run, tail, wait_until
+from lab.process import WAIT_TIMEOUT, CommandError, Process, run, tail, wait_until
 
 MIRROR_PORT = 29500
 PEER_PORT = 29501
@@ -202,6 +202,13 @@ class Node:
         """Run a command with `--json` and return the document."""
         return json.loads(self.cli(*arguments, "--json"))
 
+    def doctor(self, *arguments: str) -> tuple[int, str]:
+        """Run `doctor` and return its exit status and output."""
+        try:
+            return 0, self.cli("doctor", *arguments)
+        except CommandError as error:
+            return error.returncode, error.output
+
     def mirror(self, path: str) -> tuple[int, bytes]:
         """Send a GET to the mirror's registry port, and return the status and body."""
         return self.namespace.get("127.0.0.1", MIRROR_PORT, path)
@@ -278,6 +285,19 @@ class Node:
             logs=[self.log],
             **options,
         )
+
+    def pull_record(self, reference: str) -> dict[str, Any]:
+        """The record of this node's latest pull of an image, or {} if it has none."""
+        return self.admin("/explain", image=reference).get("pull", {})
+
+    def wait_pull(self, reference: str, state: str = "whole") -> dict[str, Any]:
+        """Return a pull's record once it has a state. containerd's event can follow the client's return."""
+        wait_until(
+            lambda: self.pull_record(reference).get("state") == state,
+            what=f"the pull of {reference} to be {state}",
+            logs=[self.log],
+        )
+        return self.pull_record(reference)
 
     def wait_settled(self) -> float:
         """Wait until the ring has all live members, and the owners of `SOME_KEY` have all their records."""

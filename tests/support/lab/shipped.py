@@ -165,15 +165,15 @@ class ShippedNode(Node):
         self._process = Process(*self._containers(spec), log=self.log)
 
     def doctor(self, *arguments):
-        """Run `doctor` with the view that the mirror has, and return its output."""
+        """Run `doctor` with the view that the mirror has."""
         if self._is_unit:
             argv = self.on_node(*_NO_CAPABILITIES, str(PROGRAM), "doctor", *arguments)
         else:
             *_, argv = self._pod(tuple(self.seeds), ["doctor", *arguments])
         try:
-            return run(*argv)
+            return 0, run(*argv)
         except CommandError as error:
-            return error.output
+            return error.returncode, error.output
 
     def delete(self):
         self.end()
