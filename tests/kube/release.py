@@ -167,14 +167,17 @@ class Release:
     def wait_holder(self, node: KubeNode, reference: str, holder: str) -> None:
         """Wait until `node` finds `holder` for an image, whichever ring owner it queries."""
 
+        path = f"/holders?{urlencode({'key': reference})}"
+
         def is_found() -> bool:
-            named = self._admin(node, f"/holders?{urlencode({'key': reference})}").get("named_by", {})
+            named = self._admin(node, path).get("named_by", {})
             return bool(named) and all(holder in one for one in named.values())
 
-        wait_until(
-            is_found,
-            what=f"{node.name} to find {holder} as a holder of {reference}",
-        )
+        try:
+            wait_until(is_found, what=f"{node.name} to find {holder} as a holder of {reference}")
+        except TimeoutError as error:
+            error.add_note(f"{self._admin(node, path)}\n{self.describe()}")
+            raise
 
     def wait_covered(self, node: KubeNode, reference: str) -> None:
         """Wait until `node` would serve an image in an outage, which takes a survey after its first pull."""
