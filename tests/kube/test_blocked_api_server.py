@@ -1,10 +1,12 @@
 """The mirror without access to the API server, blocked by a NetworkPolicy or by the node's firewall."""
 
 import json
+import shutil
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
 from ipaddress import ip_network
+from pathlib import Path
 
 import pytest
 
@@ -132,7 +134,10 @@ def test_a_release_without_the_api_server_pulls_restarts_and_is_upgraded(
         lambda: names_api_server(release, first) == case.asks_api_server,
         what="status to say what it cannot reach",
     )
-    reference = cluster.push(program_image(program("pause"), layers={30: 4 * MIB}), "team/blocked", "v1")
+    # A node that removes the image while a container remains keeps the snapshots, and never downloads those
+    # layers again. Under another file name, the program's layer is not shared with other tests' images.
+    own_program = Path(shutil.copy(program("pause"), cluster.directory / "blocked"))
+    reference = cluster.push(program_image(own_program, layers={30: 4 * MIB}), "team/blocked", "v1")
     first.pull(reference)
     for node in others:
         release.wait_holder(node, reference, first.name)
