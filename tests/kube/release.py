@@ -176,7 +176,10 @@ class Release:
         try:
             wait_until(is_found, what=f"{node.name} to find {holder} as a holder of {reference}")
         except TimeoutError as error:
-            error.add_note(f"{self._admin(node, path)}\n{self.describe()}")
+            error.add_note(f"the owners' answers: {self._admin(node, path)}")
+            for one in self._cluster.nodes:
+                explained = self._admin(one, f"/explain?{urlencode({'image': reference})}")
+                error.add_note(f"{one.name}: {explained}")
             raise
 
     def wait_covered(self, node: KubeNode, reference: str) -> None:
