@@ -13,8 +13,6 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
-    app.kubernetes.io/version: 0.19.0
-    helm.sh/chart: spegel-gossip-0.19.0
     pod-security.kubernetes.io/enforce: privileged
   annotations:
     # The uninstall's hooks run in this namespace, after the release's objects are deleted.

@@ -73,6 +73,19 @@ def test_the_example_recovers_from_a_node_that_was_down_and_is_pruned_cleanly(cl
     flux.assert_clean()
 
 
+def test_helm_takes_over_the_key_that_flux_has_left(cluster, flux):
+    install(cluster, flux, gitops.example("flux.yaml"))
+    key = flux.release.key()
+    flux.delete()
+    flux.assert_clean()
+
+    flux.release.install()
+
+    assert flux.release.key() == key
+    flux.release.uninstall()
+    flux.assert_clean()
+
+
 def test_a_helm_release_with_flux_defaults_is_deleted_while_a_node_is_down(cluster, flux):
     objects = gitops.example("flux.yaml")
     for field in ("install", "upgrade", "driftDetection"):

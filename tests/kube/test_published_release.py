@@ -88,7 +88,7 @@ def user(cluster, published, wheels, tmp_path):
 @pytest.fixture
 def release(cluster):
     """A cluster without the mirror, which the test must leave as it was."""
-    # The tests of Flux and Argo CD leave a key that Helm refuses to take over.
+    # The tests of Argo CD leave a key that was made by hand, which Helm refuses to take over.
     cluster.kubectl("delete", "namespace", NAMESPACE, "--ignore-not-found")
     release = Release(cluster, IMAGE)
     release.remember_hosts()

@@ -33,11 +33,19 @@ labels for this object), commonLabels, the chart's standard labels.
 */}}
 {{- define "spegel-gossip.labels" -}}
 {{- $root := index . 0 }}
-{{- $own := dict
+{{- $versions := dict
   "helm.sh/chart" (printf "%s-%s" $root.Chart.Name $root.Chart.Version | replace "+" "_")
-  "app.kubernetes.io/managed-by" $root.Release.Service
-  "app.kubernetes.io/version" $root.Chart.AppVersion
-  "app.kubernetes.io/component" "mirror" }}
+  "app.kubernetes.io/version" $root.Chart.AppVersion }}
+{{- merge (fromYaml (include "spegel-gossip.unversionedLabels" .)) $versions | toYaml }}
+{{- end }}
+
+{{/*
+The same for an object that an uninstall keeps. If Flux left a version on it, Helm 4 would report a conflict when it
+installs another version.
+*/}}
+{{- define "spegel-gossip.unversionedLabels" -}}
+{{- $root := index . 0 }}
+{{- $own := dict "app.kubernetes.io/managed-by" $root.Release.Service "app.kubernetes.io/component" "mirror" }}
 {{- merge dict (index . 1) (fromYaml (include "spegel-gossip.selectorLabels" $root)) (index . 2) ($root.Values.commonLabels | default dict) $own | toYaml }}
 {{- end }}
 
