@@ -22,13 +22,12 @@ from dataclasses import asdict, dataclass, field
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-from imagebuild import PYTHON
-from imagebuild.archives import SUITES
+from imagebuild import PYTHON_VERSION
 from spegel_gossip.version import __version__
 
 ROOT = Path(__file__).resolve().parents[1]
 RESULTS = ROOT / "benchmarks" / "results"
-OTHER_INTERPRETER = "another build of Python than the image's"
+OTHER_INTERPRETER = "another build of Python"
 
 Figure = float | str | list[float]
 
@@ -189,12 +188,9 @@ def machine() -> str:
 
 
 def interpreter() -> str:
-    """Say whether the mirrors run on the container image's Python, which is built with optimisations."""
-    is_images = (
-        Path(sys.executable).resolve() == Path("/usr/bin", PYTHON)
-        and platform.freedesktop_os_release().get("VERSION_CODENAME") in SUITES
-    )
-    return "the image's Python" if is_images else OTHER_INTERPRETER
+    """Name the mirrors' Python if it is the container image's build, which has optimisations."""
+    is_images = "packaged by conda-forge" in sys.version and sys.version.startswith(f"{PYTHON_VERSION}.")
+    return f"conda-forge's Python {PYTHON_VERSION}" if is_images else OTHER_INTERPRETER
 
 
 def product_commit(checkout: Path | str) -> str:

@@ -62,7 +62,7 @@ class IdleNode(LoopbackMirror):
         """Return the number of members that the node sees as alive, or 0 if it is unreachable."""
         try:
             return int(json.loads(get(self.status, "/api/status.json"))["members"]["alive"])
-        except (OSError, KeyError, ValueError):
+        except OSError, KeyError, ValueError:
             return 0
 
     def wait_alive(self, count: int, *, timeout: float = START_TIMEOUT) -> float:

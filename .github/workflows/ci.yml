@@ -38,7 +38,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: ${{ github.event_name == 'schedule' && 360 || 90 }}
     container:
-      image: golang:1.26-bookworm # Debian 12 with Python 3.11, and the Go that containerd 2.x needs
+      image: golang:1.27-bookworm # Go builds containerd 2.x and Kubernetes
       options: --privileged # for network namespaces, overlay mounts and containerd
       volumes:
         - /mnt:/tmp # the runner's own disk: overlayfs cannot be stacked on the container's
@@ -53,6 +53,9 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
+      - run: |
+          micromamba create --yes --override-channels --channel conda-forge --prefix /opt/python python=3.15
+          echo "PYTHON=/opt/python/bin/python3" >>"$GITHUB_ENV"
       - run: sh -c "sh $COMMAND"
         env:
           COMMAND: ${{ matrix.command }}

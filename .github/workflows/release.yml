@@ -13,7 +13,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     container:
-      image: debian:12 # the same Python as in the image
+      image: python:3.15-slim-bookworm # the image's bytecode needs this version
       options: --privileged # for buildah, which joins the two images under one tag
     permissions:
       contents: write # the release and its files
@@ -25,7 +25,7 @@ jobs:
       # cosign's installer needs curl, and envsubst from gettext-base.
       - run: >-
           apt-get update && apt-get install -y --no-install-recommends
-          buildah ca-certificates curl gettext-base git python3 python3-venv skopeo
+          buildah ca-certificates curl gettext-base git skopeo
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false

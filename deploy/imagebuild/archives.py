@@ -1,32 +1,24 @@
 """Access to Debian's archive: through apt if the host has it and Debian's keys, and otherwise by HTTPS."""
 
-import http.client
 import lzma
 import os
 import shutil
-import ssl
 import subprocess
 import tempfile
-import time
-import urllib.error
-import urllib.request
 from collections.abc import Collection, Iterable
-from http import HTTPStatus
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
-import certifi
 from debian.deb822 import Deb822
 from packageurl.contrib.purl2url import get_download_url
 
 from imagebuild import BuildError
+from imagebuild.downloads import fetch, mirror_url
 
 SUITES = {"bookworm": "", "bookworm-updates": "", "bookworm-security": "-security"}
 """Each suite, with the suffix that turns the mirror's URL into that of the suite's archive."""
 
 KEYRING = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
-TIMEOUT = 60
-RETRY_DELAYS = (1, 4)
 REMEDY = "Check your network and https_proxy, or set DEBIAN_MIRROR to the URL of another Debian mirror."
 
 
@@ -51,9 +43,7 @@ class Archive(Protocol):
 
 def open_archive(architecture: str, work: Path) -> Archive:
     default = get_download_url("pkg:deb/debian/base-files@12?arch=all").partition("/pool/")[0]  # type: ignore[no-untyped-call]
-    mirror = (os.environ.get("DEBIAN_MIRROR") or default).rstrip("/")
-    if not mirror.startswith(("https://", "http://")) or len(mirror.split()) > 1:
-        raise BuildError("DEBIAN_MIRROR must be a URL, such as https://mirror.example.com/debian.")
+    mirror = mirror_url("DEBIAN_MIRROR", default)
     if shutil.which("apt-get") and KEYRING.exists():
         return AptArchive(mirror, architecture, work / f"apt-{architecture}")
     return HttpArchive(mirror, architecture)
@@ -111,18 +101,13 @@ class HttpArchive:
     def __init__(self, mirror: str, architecture: str) -> None:
         self.architecture = architecture
         self._mirror = mirror
-        self._tls = ssl.create_default_context()
-        # From Python 3.13, the default refuses a private CA without a key usage, which apt accepts.
-        self._tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
-        # Some builds of Python for macOS have no CA certificates.
-        self._tls.load_verify_locations(certifi.where())
 
     def versions(self, names: Collection[str]) -> list[Package]:
         found = []
         for suite, suffix in SUITES.items():
             url = f"{self._mirror}{suffix}/dists/{suite}/main/binary-{self.architecture}/Packages.xz"
             try:
-                index = lzma.decompress(self._get(url) or b"").decode()
+                index = lzma.decompress(fetch(url, remedy=REMEDY) or b"").decode()
             except lzma.LZMAError as exc:
                 raise BuildError(f"there is no package index at {url}. {REMEDY}") from exc
             found += _parse(index.split("\n\n"), names, self.architecture)
@@ -130,23 +115,7 @@ class HttpArchive:
 
     def download(self, package: Package) -> bytes | None:
         suffix = "-security" if package.path.startswith("pool/updates/") else ""
-        return self._get(f"{self._mirror}{suffix}/{package.path}")
-
-    def _get(self, url: str) -> bytes | None:
-        failure = ""
-        for delay in (0, *RETRY_DELAYS):
-            time.sleep(delay)  # noqa: TID251 - the build has no event loop
-            try:
-                with urllib.request.urlopen(url, timeout=TIMEOUT, context=self._tls) as response:  # noqa: S310
-                    return bytes(response.read())
-            except urllib.error.HTTPError as exc:
-                exc.close()
-                if exc.code in {HTTPStatus.NOT_FOUND, HTTPStatus.GONE}:
-                    return None
-                failure = str(exc)
-            except (OSError, http.client.HTTPException) as exc:
-                failure = str(exc)
-        raise BuildError(f"cannot download {url}: {failure}. {REMEDY}")
+        return fetch(f"{self._mirror}{suffix}/{package.path}", remedy=REMEDY)
 
 
 def _parse(paragraphs: Iterable[str], names: Collection[str], architecture: str) -> list[Package]:

@@ -1,4 +1,4 @@
-"""Strips shared libraries. The host's `strip`, if it has one, knows only the host's architecture."""
+"""Strips ELF files. The host's `strip`, if it has one, knows only the host's architecture."""
 
 import struct
 

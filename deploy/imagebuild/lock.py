@@ -1,4 +1,4 @@
-"""Which versions of Debian's packages the image gets: deploy/debian-packages.txt."""
+"""The lock files of the image's system packages, and which versions of Debian's packages the image gets."""
 
 import hashlib
 from collections.abc import Collection, Iterable, Sequence
@@ -24,6 +24,11 @@ def read_lock(architecture: str, path: Path = LOCK) -> list[Package]:
 def write_lock(packages: Iterable[Package], path: Path = LOCK) -> None:
     header = "# Written by scripts/make locks: architecture, name, version, path in the archive, SHA-256."
     path.write_text("\n".join([header, *map(" ".join, sorted(packages)), ""]), "utf-8")
+
+
+def check_hash(package: Package, content: bytes, *, lock: Path, remedy: str) -> None:
+    if hashlib.sha256(content).hexdigest() != package.sha256:
+        raise BuildError(f"{package.path} does not match its hash in deploy/{lock.name}. {remedy}")
 
 
 def newest(archive: Archive, names: Collection[str]) -> list[Package]:
@@ -58,6 +63,5 @@ def _verified(archive: Archive, package: Package) -> bytes:
             f"the Debian mirror no longer has {package.name} {package.version}. "
             "Run `scripts/make locks debian` to lock its successor."
         )
-    if hashlib.sha256(content).hexdigest() != package.sha256:
-        raise BuildError(f"{package.path} does not match its hash in deploy/{LOCK.name}. {REMEDY}")
+    check_hash(package, content, lock=LOCK, remedy=REMEDY)
     return content

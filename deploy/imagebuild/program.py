@@ -11,13 +11,13 @@ import zipfile
 from collections.abc import Iterable
 from pathlib import Path
 
-from imagebuild import MACHINES, PYTHON, ROOT, BuildError, elf
+from imagebuild import GLIBC_MINOR, MACHINES, PREFIX, PYTHON, ROOT, STDLIB, BuildError
 from imagebuild.tree import Entry, Tree
 
-SITE = f"usr/local/lib/{PYTHON}/dist-packages"
-LAUNCHER = f"#!/usr/bin/{PYTHON} -I\nfrom spegel_gossip.cli.main import main\n\nmain()\n"
+SITE = f"{STDLIB}/site-packages"
+LAUNCHER = f"#!/{PREFIX}/bin/{PYTHON} -I\nfrom spegel_gossip.cli.main import main\n\nmain()\n"
 
-GLIBC_MINORS = range(36, 16, -1)
+GLIBC_MINORS = range(GLIBC_MINOR, 16, -1)
 """From Debian 12's version back to that of manylinux2014."""
 
 UNUSED = (
@@ -61,15 +61,14 @@ def _pip(*arguments: str) -> None:
 
 
 def program_layer(wheels: Iterable[Path]) -> Tree:
-    tree = Tree({"usr/local/bin/spegel-gossip": Entry(LAUNCHER.encode(), 0o755)})
+    tree = Tree({f"{PREFIX}/bin/spegel-gossip": Entry(LAUNCHER.encode(), 0o755)})
     for path in wheels:
         with zipfile.ZipFile(path) as wheel:
             files = (one for one in wheel.infolist() if not one.is_dir())
             tree |= {f"{SITE}/{file.filename}": Entry(wheel.read(file)) for file in files}
     tree.remove(tree.find(*UNUSED) - USED_LEXERS)
     tree.remove(_unused_kubernetes_modules(tree))
-    for library in tree.find("*.so"):
-        tree[library] = Entry(elf.strip(tree[library].content), 0o755)
+    tree.strip("*.so")
     ours = Tree({name: tree.pop(name) for name in tree.find(f"{SITE}/spegel_gossip/*")})
     ours.cache_bytecode("*.py")
     tree.replace_with_bytecode(f"{SITE}/kubernetes/*.py", keep_docstrings=False)

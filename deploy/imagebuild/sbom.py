@@ -1,8 +1,7 @@
 """Prints the CycloneDX SBOM of an OCI archive, based on the package metadata in its layers.
 
-Debian packages are identified by the control files in var/lib/dpkg/status.d, and Python packages by their
-dist-info METADATA. Both are read from the archive itself, so packages removed during the build are not
-listed.
+System packages are identified by the records that scanners also read, and Python packages by their dist-info
+METADATA. Both are read from the archive itself, so packages removed during the build are not listed.
 """
 
 from __future__ import annotations
@@ -18,7 +17,9 @@ from typing import IO, Any
 from urllib.parse import quote
 
 PROGRAM = "spegel-gossip"
-DEBIAN = "var/lib/dpkg/status.d/"
+DEBIAN_RECORDS = "var/lib/dpkg/status.d/"
+CONDA_RECORDS = "var/lib/conda/envs/image/conda-meta/"
+"""Trivy reads such a directory only under `envs`."""
 
 Component = dict[str, Any]
 
@@ -65,13 +66,14 @@ def _components(files: tarfile.TarFile, architecture: str) -> list[Component]:
     found = []
     for entry in files:
         name = entry.name.removeprefix("./")
-        if not entry.isfile() or not (name.startswith(DEBIAN) or name.endswith(".dist-info/METADATA")):
+        if not entry.isfile() or (content := files.extractfile(entry)) is None:
             continue
-        content = files.extractfile(entry)
-        if content is None:
-            raise ValueError(f"{name} has no content")
-        fields = email.message_from_bytes(content.read())
-        found.append(_debian(fields, architecture) if name.startswith(DEBIAN) else _python(fields))
+        if name.startswith(DEBIAN_RECORDS):
+            found.append(_debian(email.message_from_bytes(content.read()), architecture))
+        elif name.startswith(CONDA_RECORDS):
+            found.append(_conda(json.load(content)))
+        elif name.endswith(".dist-info/METADATA"):
+            found.append(_python(email.message_from_bytes(content.read())))
     return found
 
 
@@ -79,6 +81,14 @@ def _debian(fields: Message, architecture: str) -> Component:
     name = fields["Package"]
     version = fields["Version"]
     purl = f"pkg:deb/debian/{quote(name)}@{quote(version)}?arch={architecture}&distro=debian-12"
+    return {"type": "library", "bom-ref": purl, "name": name, "version": version, "purl": purl}
+
+
+def _conda(record: dict[str, str]) -> Component:
+    name = record["name"]
+    version = record["version"]
+    qualifiers = f"build={quote(record['build'])}&channel=conda-forge&subdir={record['subdir']}"
+    purl = f"pkg:conda/{quote(name)}@{quote(version)}?{qualifiers}"
     return {"type": "library", "bom-ref": purl, "name": name, "version": version, "purl": purl}
 
 

@@ -72,7 +72,7 @@ def print_next_steps(context: str | None) -> None:
     """Introduce the kubectl plugin. `context` is the one that the user chose, if any."""
     if not shutil.which("kubectl-spegel_gossip"):
         print_line("Install the kubectl plugin, with pipx or `uv tool`:")
-        print_line(f"  {shlex.join(['pipx', 'install', str(ROOT / 'plugin')])}")
+        print_line(f"  pipx install --python python3 {shlex.quote(str(ROOT / 'plugin'))}")
     flag = f" --context {shlex.quote(context)}" if context else ""
     for purpose, command in (
         ("Check every node:", "doctor"),

@@ -13,6 +13,13 @@ import click
 
 from kubectl_spegel_gossip.options import Command, completer, target_of, target_options
 from kubectl_spegel_gossip.output import print_line, write_new_file
+lazy from kubectl_spegel_gossip import session
+lazy from kubectl_spegel_gossip.dashboard import dashboard
+lazy from kubectl_spegel_gossip.doctor import doctor
+lazy from kubectl_spegel_gossip.in_pod import STDOUT
+lazy from kubectl_spegel_gossip.node_selection import select_nodes
+lazy from kubectl_spegel_gossip.pull_secrets import read_logins
+lazy from kubectl_spegel_gossip.why import why
 
 DASHBOARD_PORT: Final = 29502
 MAX_KEY_BYTES: Final = 4096
@@ -53,8 +60,6 @@ def _doctor(
 
     The exit code is 1 if a check fails.
     """
-    from kubectl_spegel_gossip.doctor import doctor
-
     ctx.exit(doctor(target_of(ctx), image=image, cluster=cluster, pull=pull, as_json=as_json, bundle=bundle))
 
 
@@ -68,8 +73,6 @@ def _why(ctx: click.Context, pod: str, as_json: bool) -> None:
     For each image: how long the kubelet waited, where the bytes came from, and the main reason if the wait
     was long. The exit code is 1 if a pull has failed.
     """
-    from kubectl_spegel_gossip.why import why
-
     ctx.exit(why(target_of(ctx), pod, as_json=as_json))
 
 
@@ -89,8 +92,6 @@ def _dashboard(ctx: click.Context, port: int | None, opens: bool) -> None:
 
     The page is served on 127.0.0.1 until Ctrl-C. If the mirror's pod goes away, another one takes over.
     """
-    from kubectl_spegel_gossip.dashboard import dashboard
-
     dashboard(target_of(ctx), port=port, default_port=DASHBOARD_PORT, opens=opens)
 
 
@@ -117,7 +118,6 @@ class Forwarded(Command):
         super().__init__(self._path[-1], params=list(params), help=description, examples=examples)
 
     def invoke(self, ctx: click.Context) -> None:
-        from kubectl_spegel_gossip import session
 
         target = target_of(ctx)
         mirrors = target.one_mirror() if self._prints_node else target.mirrors
@@ -163,9 +163,6 @@ _LENIENT: Final = _switch("--lenient", "Exit with 0 even if a file cannot be wri
 @click.pass_context
 def _new_key(ctx: click.Context, output: str | None) -> None:
     """Generate a key and print it."""
-    from kubectl_spegel_gossip import session
-    from kubectl_spegel_gossip.in_pod import STDOUT
-
     target = target_of(ctx)
     outcome = session.run(
         target.kubectl, target.mirrors, ["keyring", "new"], capture=[STDOUT] if output else []
@@ -180,8 +177,6 @@ def _new_key(ctx: click.Context, output: str | None) -> None:
 @click.pass_context
 def _add_key(ctx: click.Context, file: IO[bytes], json: bool) -> None:
     """Add the key in FILE to one node, for decryption. Use `-` for standard input."""
-    from kubectl_spegel_gossip import session
-
     target, key = target_of(ctx), file.read(MAX_KEY_BYTES)
     arguments = ["keyring", "add", *session.switches(json=json), "-"]
     ctx.exit(session.run(target.kubectl, target.one_mirror(), arguments, stdin=key).code)
@@ -229,10 +224,6 @@ def _prefetch(
     namespace. Pods still need their own pull secret. Ctrl-C cancels the prefetch.
     The exit code is 1 if any node fails.
     """
-    from kubectl_spegel_gossip import session
-    from kubectl_spegel_gossip.node_selection import select_nodes
-    from kubectl_spegel_gossip.pull_secrets import read_logins
-
     target = target_of(ctx)
     logins = b"" if secret is None else read_logins(target, secret, argument)
     selected, mirrors = (None, target.mirrors) if selector is None else select_nodes(target, selector)

@@ -4,21 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
 from kubectl_spegel_gossip.output import PROGRAM
-
-if TYPE_CHECKING:
-    from kubectl_spegel_gossip.target import Target
+lazy from kubectl_spegel_gossip.target import Target
 
 _META_KEY: Final = __name__
 
 
 def target_of(ctx: click.Context) -> Target:
-    # Imported late, so that help does not wait for the modules that talk to the cluster.
-    from kubectl_spegel_gossip.target import Target
 
     return Target(**ctx.meta.get(_META_KEY, {}))
 

@@ -11,13 +11,12 @@ import json
 import re
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
-if TYPE_CHECKING:
-    from kubectl_spegel_gossip.kubectl import Json
-    from kubectl_spegel_gossip.target import Target
+lazy from kubectl_spegel_gossip.kubectl import Json
+lazy from kubectl_spegel_gossip.target import Target
 
 MAX_LOGINS_BYTES: Final = 30_000
 """Size of the logins for one image, as JSON. In hexadecimal, they still fit in one frame of a session."""
@@ -112,13 +111,13 @@ def _keyring(secret: Json) -> dict[str, list[Login]]:
         if data_key == ".dockerconfigjson":
             entries = _field(entries, "auths") or {}
         items = list(entries.items())
-    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+    except ValueError, LookupError, TypeError, AttributeError, RecursionError:
         raise InvalidSecretError(f"has no Docker config in {data_key}", "create it again") from None
     keyring: dict[str, list[Login]] = {}
     for url, entry in items:
         try:
             keyring.setdefault(_key_of(url), []).append(_login_of(entry or {}))
-        except (ValueError, AttributeError):
+        except ValueError, AttributeError:
             raise InvalidSecretError(
                 f"has an invalid entry for {_key_of(url)}", 'its "auth" must be NAME:PASSWORD in base64'
             ) from None
@@ -167,7 +166,7 @@ def full_name(image: str) -> str:
 def _matches(key: str, repository: str) -> bool:
     """A `*` matches within one label of the host. The port must be equal, and the path is a plain prefix."""
     (patterns, key_port, prefix), (labels, port, path) = _split(key), _split(repository)
-    is_same_host = len(patterns) == len(labels) and all(map(fnmatchcase, labels, patterns))
+    is_same_host = len(patterns) == len(labels) and all(map(fnmatchcase, labels, patterns, strict=True))
     return is_same_host and key_port == port and path.startswith(prefix)
 
 

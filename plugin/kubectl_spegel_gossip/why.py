@@ -174,7 +174,7 @@ def _tainted_nodes(target: Target) -> list[str]:
 def _visible_releases(kubectl: Kubectl) -> Sequence[Release]:
     try:
         return find_releases(kubectl, None)
-    except (NotInstalledError, ForbiddenError):
+    except NotInstalledError, ForbiddenError:
         return []
 
 

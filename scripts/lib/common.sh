@@ -90,36 +90,15 @@ apt_install() {
     apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq "$@" >/dev/null
 }
 
-# default_python: prints the container image's interpreter where the system has it, as Debian 12 does, or else python3.
-# That tests what we ship, and a build without optimisations, such as pyenv's, can cost a third more CPU time.
-default_python() {
-    shipped=/usr/bin/$(sed -n 's/^PYTHON = "\(.*\)"$/\1/p' deploy/imagebuild/__init__.py)
-    if [ -e /etc/debian_version ] && [ "$(readlink -f /usr/bin/python3)" = "$shipped" ] &&
-        { is_root || "$shipped" -c 'import ensurepip' 2>/dev/null; }; then
-        echo "$shipped"
-    else
-        echo python3
-    fi
-}
-
-# supported_pythons: prints the versions that pyproject.toml lists, from the oldest to the newest.
-supported_pythons() { sed -n 's/.*"Programming Language :: Python :: \(3\.[0-9]*\)".*/\1/p' pyproject.toml; }
+is_supported_python() { "$1" -c 'import sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null; }
 
 # need_python: sets $python to a supported Python that can create virtual environments. PYTHON chooses one.
 need_python() {
-    python=${PYTHON:-$(default_python)}
-    command -v "$python" >/dev/null 2>&1 || need_packages "$python=python3"
-    "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' ||
-        fail "$("$python" --version) is too old: Python 3.11 or newer is needed. Set PYTHON to one."
-    # Debian ships venv without ensurepip unless python3-venv is installed.
-    if ! "$python" -c 'import ensurepip, venv' 2>/dev/null; then
-        if is_root && command -v apt-get >/dev/null 2>&1; then
-            say "installing python3-venv"
-            retry apt_install python3-venv || fail "apt-get install python3-venv failed; run it by hand to see why."
-        else
-            fail "Python's venv module is incomplete. Run: sudo apt-get install python3-venv"
-        fi
-    fi
+    python=${PYTHON:-$(is_supported_python python3 && echo python3 || echo python3.15)}
+    is_supported_python "$python" ||
+        fail "${PYTHON:-python3} is missing or older than Python 3.15. Install that version, and set PYTHON to its path."
+    "$python" -c 'import ensurepip, venv' 2>/dev/null ||
+        fail "$python cannot create virtual environments. On Debian or Ubuntu, run: sudo apt-get install python3-venv"
 }
 
 # ensure_venv [run]: installs the checkout into $venv, with the development tools unless `run` is given.
@@ -133,7 +112,7 @@ ensure_venv() {
     need_python
     stamp="$venv/.installed"
     inputs=$(cat pyproject.toml hatch_build.py spegel_gossip/version.py spegel_gossip/stores/containerd/protos/*.proto \
-        scripts/lib/locks/*.txt | cksum)
+        scripts/lib/venv-requirements.txt | cksum)
     state="$root $inputs $package_versions"
     have=$(cat "$stamp" 2>/dev/null || true)
     # An environment that has the development tools keeps them up to date, even for `run`.
@@ -146,7 +125,7 @@ ensure_venv() {
         say "installing spegel-gossip into .venv (a minute, once)"
     fi
     # pip comes last, so an environment whose creation was interrupted lacks it.
-    [ -x "$venv/bin/pip" ] || "$python" -m venv "$venv"
+    { [ -x "$venv/bin/pip" ] && is_supported_python "$venv/bin/python"; } || "$python" -m venv --clear "$venv"
     retry "$venv/bin/python" scripts/lib/install_checkout.py "$wanted" "$package_versions" ||
         fail "pip could not install the project; the lines above say why."
     printf '%s' "$state" >"$stamp"

@@ -16,11 +16,11 @@ missing() {
     need_go
 }
 
-# need_go: fails unless Go 1.26 or later is in PATH.
+# need_go: fails unless Go 1.27 or later is in PATH.
 need_go() {
-    command -v go >/dev/null 2>&1 || fail "not run: needs Go >= 1.26, and there is no go in PATH (https://go.dev/dl/)."
+    command -v go >/dev/null 2>&1 || fail "not run: needs Go >= 1.27, and there is no go in PATH (https://go.dev/dl/)."
     go_minor=$(go env GOVERSION | sed -n 's/^go1\.\([0-9]*\).*/\1/p')
-    [ "${go_minor:-0}" -ge 26 ] || fail "not run: needs Go >= 1.26, this is $(go env GOVERSION) (https://go.dev/dl/)."
+    [ "${go_minor:-0}" -ge 27 ] || fail "not run: needs Go >= 1.27, this is $(go env GOVERSION) (https://go.dev/dl/)."
 }
 
 # build_into TARGET FUNCTION [ARGUMENT...]: runs a function that fills $work/bin, and moves that to TARGET, atomically.
@@ -55,7 +55,7 @@ go_build() (
 build_packages() (
     ldflags=$1
     shift
-    printf 'module tools\n\ngo 1.26\n' >"$work/go.mod"
+    printf 'module tools\n\ngo 1.27\n' >"$work/go.mod"
     modules="" packages=""
     for one in "$@"; do
         case "$one" in

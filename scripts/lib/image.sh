@@ -15,22 +15,22 @@ locked_venv() {
 # Only the image's version of Python can compile the image's bytecode.
 prepare_builder() {
     say "installing the build tools into a temporary directory"
-    for candidate in "${PYTHON:-python3}" python3.11; do
-        if "$candidate" -c 'import ensurepip, lzma, sys; sys.exit(sys.implementation.cache_tag != "cpython-311")' 2>/dev/null; then
+    for candidate in "${PYTHON:-python3}" python3.15; do
+        if "$candidate" -c 'import compression.zstd, ensurepip, lzma, sys; sys.exit(sys.implementation.cache_tag != "cpython-315")' 2>/dev/null; then
             locked_venv "$candidate" build
             return
         fi
     done
     need_python
-    say "the image's bytecode needs Python 3.11, so uv provides one in .tools/python"
+    say "the image's bytecode needs Python 3.15, so uv provides one in .tools/python"
     locked_venv "$python" uv
     UV_PYTHON_INSTALL_DIR="$root/.tools/python" "$work/uv/bin/uv" venv --quiet --no-project --managed-python \
-        --python cpython@3.11 "$work/python" ||
-        fail "uv could not download Python 3.11. Install it yourself, so that python3.11 is in PATH."
+        --python cpython@3.15 "$work/python" ||
+        fail "uv could not download Python 3.15. Install it yourself, so that python3.15 is in PATH."
     locked_venv "$work/python/bin/python" build
 }
 
-# builder amd64|arm64|lock
+# builder amd64|arm64|lock-debian|lock-conda
 builder() {
     [ -d "$work/build" ] || prepare_builder
     PYTHONPATH="$root/deploy" "$work/build/bin/python" -m imagebuild "$(mktemp -d "$work/XXXXXX")" "$1"

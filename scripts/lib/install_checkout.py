@@ -1,4 +1,4 @@
-"""Installs the checkout into the virtual environment that runs this file, with the versions in locks/.
+"""Installs the checkout into the virtual environment that runs this file, with the locked versions.
 
 A locked version may have no wheel for a Python or a machine. That package then gets its newest wheel. If
 the other locked versions rule that out, no version stays locked, and pip may build packages from source.
@@ -19,7 +19,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-LOCKS = Path("scripts/lib/locks")
+LOCK = Path("scripts/lib/venv-requirements.txt")
 
 _UNAVAILABLE = re.compile(r"(?:\(constraint\)|No matching distribution found for) ([\w.-]+)")
 """Matches a package that pip cannot find, or whose locked version it cannot use."""
@@ -140,12 +140,8 @@ def main() -> None:
     requirements = project["dependencies"]
     if arguments.purpose == "dev":
         requirements += project["optional-dependencies"]["dev"]
-    # The build has a lock of its own, because the stubs' generator needs an older protobuf than the mirror.
-    for install, lock in (
-        (partial(install_dependencies, requirements), "venv.txt"),
-        (install_project, "build.txt"),
-    ):
-        pins = [line for line in (LOCKS / lock).read_text().splitlines() if not line.startswith("#")]
+    pins = [line for line in LOCK.read_text().splitlines() if not line.startswith("#")]
+    for install in (partial(install_dependencies, requirements), install_project):
         result = install_locked(install, pins if arguments.versions == "locked" else [])
         if result.returncode:
             sys.exit(result.stdout + (_OFFER_NEWEST if arguments.versions == "locked" else ""))

@@ -36,6 +36,12 @@ from spegel_gossip.net.ports import explain_taken
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.paths import exists
+lazy from spegel_gossip.kube.daemonset import has_daemonset, wait_for_deletion
+lazy from spegel_gossip.stores.containerd.copies.deletion import delete_copies, delete_pulled_names
+lazy from spegel_gossip.stores.containerd.copies.pull_journal import PullJournal
+lazy from spegel_gossip.stores.containerd.disk.labels import release_all
+lazy from spegel_gossip.stores.containerd.service import ContainerdService
+lazy from spegel_gossip.stores.containerd.socket_diagnosis import diagnose_socket
 
 CONTAINERD_SETTINGS = ("containerd_address", "containerd_namespace")
 
@@ -121,9 +127,6 @@ def cleanup_node(
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     values = load_settings(flags)
     if after:
-        # Imported here because the Kubernetes client is slow to import.
-        from spegel_gossip.kube.daemonset import has_daemonset, wait_for_deletion
-
         wait_for_deletion(
             after, partial(has_daemonset, *named("--after", _parse_daemonset, after)), print_line
         )
@@ -216,12 +219,6 @@ def _parse_daemonset(text: str) -> tuple[str, str]:
 
 
 def _release_content(values: Mapping[str, Any], state_dir: Path | None = None) -> None:
-    # Imported here because grpc is slow to import.
-    from spegel_gossip.stores.containerd.copies.deletion import delete_copies, delete_pulled_names
-    from spegel_gossip.stores.containerd.copies.pull_journal import PullJournal
-    from spegel_gossip.stores.containerd.disk.labels import release_all
-    from spegel_gossip.stores.containerd.service import ContainerdService
-    from spegel_gossip.stores.containerd.socket_diagnosis import diagnose_socket
 
     config = ContainerdConfig(address=values["containerd_address"], namespace=values["containerd_namespace"])
     if (problem := diagnose_socket(config.address)) is not None:

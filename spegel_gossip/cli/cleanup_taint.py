@@ -13,6 +13,9 @@ import click
 from spegel_gossip.cli.output import Duration, print_line
 from spegel_gossip.cli.untaint import taint_option
 from spegel_gossip.config import STARTUP_TAINT_TIMEOUT
+lazy from spegel_gossip.kube.taint_lease import TaintLease
+lazy from spegel_gossip.kube.taint_remover import TaintRemover
+lazy from spegel_gossip.kube.taints import StartupTaint
 
 
 @click.command("taint")
@@ -52,10 +55,6 @@ def cleanup_taint(taint: str, name: str, namespace: str, daemonset: str, timeout
     """
     # PID 1 of a container ignores signals that have no handler.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
-    # The Kubernetes client takes a second to import, which `--help` should not wait for.
-    from spegel_gossip.kube.taint_lease import TaintLease
-    from spegel_gossip.kube.taint_remover import TaintRemover
-    from spegel_gossip.kube.taints import StartupTaint
 
     lease = TaintLease(namespace, name, daemonset=daemonset)
     remover = TaintRemover(lease, StartupTaint(taint, token=lease.token), timeout=timeout, report=print_line)

@@ -7,7 +7,6 @@ import threading
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING
 
 import click
 
@@ -24,10 +23,9 @@ from spegel_gossip.kube.cleanup_wait import (
 )
 from spegel_gossip.kube.output import PrintLine
 from spegel_gossip.util.cluster_domain import in_cluster_domain
-
-if TYPE_CHECKING:
-    from spegel_gossip.kube.cleanup_hooks import CleanupHooks
-    from spegel_gossip.kube.cleanup_pods import CleanupPod
+lazy from spegel_gossip.kube.cleanup_event import record_result
+lazy from spegel_gossip.kube.cleanup_hooks import CleanupHooks
+lazy from spegel_gossip.kube.cleanup_pods import CleanupPod
 
 NODE_PLACEHOLDER = "<node>"
 
@@ -151,8 +149,6 @@ def cleanup_wait(
 
 
 def _connect(names: Sequence[str]) -> CleanupHooks:
-    # Imported here because the Kubernetes client is slow to import.
-    from spegel_gossip.kube.cleanup_hooks import CleanupHooks
 
     return CleanupHooks(*names)
 
@@ -183,8 +179,6 @@ def _report_remedy(nodes: Sequence[str], remedy: str, report: PrintLine) -> None
 def _record(job: tuple[str, str] | None, results: Sequence[str], warnings: Sequence[str]) -> None:
     if job is None:
         return
-    # Imported here because the Kubernetes client is slow to import.
-    from spegel_gossip.kube.cleanup_event import record_result
 
     try:
         # Warnings come first, because `kubectl get events` shows only one line.

@@ -28,6 +28,13 @@ from spegel_gossip.diagnostics.doctor.settings import RunningSettings
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.pullpath.containerd_config.process import environment_of
 from spegel_gossip.util.findings import DOCS, Basis, Check, Finding, ImageCause, Level, format_count, in_order
+lazy from spegel_gossip.cli.explain import explained_image, suggestion
+lazy from spegel_gossip.diagnostics.doctor.bundle import collect_host_files, write_bundle
+lazy from spegel_gossip.diagnostics.doctor.causes import image_cause
+lazy from spegel_gossip.diagnostics.doctor.disk import full_disk
+lazy from spegel_gossip.diagnostics.doctor.image import MB, image_findings, is_absent, missing_bytes, warning
+lazy from spegel_gossip.diagnostics.doctor.machine import examine, finding_from
+lazy from spegel_gossip.version import __version__
 
 _LoadSettings = Callable[[], dict[str, Any]]
 
@@ -182,8 +189,6 @@ def _examine(socket: Path, image: str | None, load: _LoadSettings) -> FindingsSh
     except NodeNotRunningError as exc:
         findings = in_order(_check_host(exc, load))
     except AdminError as exc:
-        from spegel_gossip.diagnostics.doctor.machine import finding_from
-
         findings = [finding_from(Check.NODE, exc.explanation)]
     else:
         return response
@@ -191,11 +196,6 @@ def _examine(socket: Path, image: str | None, load: _LoadSettings) -> FindingsSh
 
 
 def _check_image(image: str, socket: Path, known_remedies: Container[str]) -> Iterator[Finding]:
-    # Imported here to keep plain `doctor` fast.
-    from spegel_gossip.cli.explain import explained_image, suggestion
-    from spegel_gossip.diagnostics.doctor.causes import image_cause
-    from spegel_gossip.diagnostics.doctor.disk import full_disk
-    from spegel_gossip.diagnostics.doctor.image import MB, image_findings, is_absent, missing_bytes, warning
 
     explained = explained_image(socket, image)
     is_unknown = not explained["parts"] and "unfinished" not in explained and "similar" not in explained
@@ -260,7 +260,6 @@ def _check_registry(
 
 
 def _check_host(error: NodeNotRunningError, load: _LoadSettings) -> list[Finding]:
-    from spegel_gossip.diagnostics.doctor.machine import examine, finding_from
 
     not_running = Check.NODE.fail(
         f"the mirror is not running: {error.explanation.summary}",
@@ -297,8 +296,6 @@ def _print_for_image(findings: Sequence[FindingShape]) -> None:
 
 
 def _write_bundle(path: Path | None, socket: Path, response: FindingsShape, load: _LoadSettings) -> None:
-    from spegel_gossip.diagnostics.doctor.bundle import collect_host_files, write_bundle
-    from spegel_gossip.version import __version__
 
     files = {"version.txt": __version__, "findings.json": json.dumps(response, indent=2)}
     for route in _ROUTES:

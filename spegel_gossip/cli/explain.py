@@ -89,7 +89,7 @@ def similar_names(wanted: TagName, held: Iterable[str]) -> list[str]:
 
     def likeness(name: Reference) -> tuple[int, bool]:
         ours, theirs = (reversed([one.registry, *one.repository.split("/")]) for one in (name, wanted))
-        return sum(takewhile(bool, map(str.__eq__, ours, theirs))), name.tag == wanted.tag
+        return sum(takewhile(bool, map(str.__eq__, ours, theirs, strict=False))), name.tag == wanted.tag
 
     ranked = {name: likeness(Reference.parse(name)) for name in held}
     best = max(ranked.values(), default=(0, False))

@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 
 import click
+lazy import trio
 
 from spegel_gossip.cli.output import Duration, json_option, print_json, print_line
 from spegel_gossip.errors import ConfigError
@@ -22,6 +23,10 @@ from spegel_gossip.stores.layout.directory import LayoutDirectory
 from spegel_gossip.stores.layout.index import NamedEntry, images_of
 from spegel_gossip.util.findings import format_bytes
 from spegel_gossip.util.paths import exists, is_dir, is_file
+lazy from spegel_gossip.cli.run import run_interruptible
+lazy from spegel_gossip.client.progress import tell_nobody, wait_for
+lazy from spegel_gossip.stores.layout.archive import unpack
+lazy from spegel_gossip.stores.layout.writer import LayoutWriter
 
 STANDARD_INPUT = Path("/dev/stdin")
 
@@ -60,12 +65,6 @@ def opened_layout(path: Path, *, is_silent: bool = False) -> Iterator[Path]:
     if is_dir(path):
         yield path
         return
-    # Imported late, so that argument errors are reported quickly.
-    import trio
-
-    from spegel_gossip.cli.run import run_interruptible
-    from spegel_gossip.client.progress import tell_nobody, wait_for
-    from spegel_gossip.stores.layout.archive import unpack
 
     with tempfile.TemporaryDirectory(prefix="spegel-gossip-") as directory:
 
@@ -186,8 +185,6 @@ def gc(layout: Path, grace: float, as_json: bool) -> None:
         raise ConfigError(f"{layout} is a file: unpack the archive, and pass the directory")
     if not is_dir(layout):
         raise ConfigError(f"there is no directory {layout}: specify the path of an OCI image layout")
-    from spegel_gossip.cli.run import run_interruptible
-    from spegel_gossip.stores.layout.writer import LayoutWriter
 
     collected = run_interruptible(
         lambda: LayoutWriter(layout, time.time).gc(grace=grace),

@@ -252,7 +252,7 @@ def run_cli(arguments: Sequence[str]) -> int:
             "check whether the disk is full or failing",
             FAILED,
         )
-    except (KeyboardInterrupt, click.Abort):
+    except KeyboardInterrupt, click.Abort:
         return INTERRUPTED
     return code if isinstance(code, int) else 0
 

@@ -9,17 +9,18 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 import click
+lazy from rich.console import Console
+lazy from rich.progress import BarColumn, DownloadColumn, Progress, TaskID, TextColumn, TransferSpeedColumn
+lazy from rich.table import Table
+lazy from rich.text import Text
 
 from spegel_gossip.oci.tag_policy import parse_duration
 from spegel_gossip.util.findings import Check
-
-if TYPE_CHECKING:
-    import rich.progress
-
-    from spegel_gossip.diagnostics.admin.shapes import FindingShape
+lazy from spegel_gossip.config.values import duration_warning
+lazy from spegel_gossip.diagnostics.admin.shapes import FindingShape
 
 _MAX_WRAPPED_ROWS = 1_000
 """Tables with more rows than this are printed as plain text, because rich is slow to lay them out."""
@@ -54,11 +55,6 @@ def print_json(value: object) -> None:
 
 def print_table(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
     """Print a table. On a terminal, cells are coloured and wrapped to fit the terminal's width."""
-    # Imported late: rich takes longer to import than the rest of a command takes to run.
-    from rich.console import Console
-    from rich.table import Table
-    from rich.text import Text
-
     console = Console(highlight=False)
     if not console.is_terminal or len(rows) > _MAX_WRAPPED_ROWS:
         _print_aligned([columns, *rows])
@@ -82,7 +78,7 @@ def print_table(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> Non
 def _print_aligned(rows: Sequence[Sequence[object]]) -> None:
     cells = [[printable(str(cell)) for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
-    click.echo("\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in cells))
+    click.echo("\n".join("  ".join(map(str.ljust, row, widths, strict=True)).rstrip() for row in cells))
 
 
 def print_line(text: object = "", *, err: bool = False, mark: str = "", colour: str | None = None) -> None:
@@ -141,8 +137,6 @@ class Duration(click.FloatRange):
 
 
 def warn_if_ambiguous(flag: str, *, duration: str) -> None:
-    # Imported late, because most commands that print do not need the settings.
-    from spegel_gossip.config.values import duration_warning
 
     if warning := duration_warning(duration):
         print_line(f"warning: {flag}: {warning}", err=True)
@@ -216,9 +210,6 @@ def view(*, is_silent: bool) -> Iterator[ProgressView]:
     if is_silent or not sys.stderr.isatty():
         yield _Lines(is_silent=is_silent)
         return
-    # Imported late, as in `print_table`.
-    from rich.console import Console
-    from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TransferSpeedColumn
 
     columns = (
         TextColumn("{task.description}", markup=False),
@@ -247,9 +238,9 @@ class _Lines:
 
 
 class _Bars:
-    def __init__(self, progress: rich.progress.Progress) -> None:
+    def __init__(self, progress: Progress) -> None:
         self._progress = progress
-        self._rows: dict[str, rich.progress.TaskID] = {}
+        self._rows: dict[str, TaskID] = {}
 
     def update(self, name: str, detail: str, *, completed: int, total: int | None, is_done: bool) -> None:  # noqa: ARG002 - required by ProgressView
         if name not in self._rows:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 import click
+lazy import trio
 
 from spegel_gossip.cli.admin_options import admin_options, reference_argument
 from spegel_gossip.cli.output import ProgressView, print_json, print_line, view
@@ -18,6 +19,7 @@ from spegel_gossip.errors import ConfigError
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.util.chart_values import with_chart_values
 from spegel_gossip.util.findings import format_bytes
+lazy from spegel_gossip.client.credentials import matching_logins
 
 POLL_INTERVAL: Final = 0.5
 """Seconds between progress updates."""
@@ -117,11 +119,6 @@ def prefetch(
 
 def _read_logins(path: Path, image: Reference) -> str:
     """Return the file's logins for an image as JSON, in the order in which to try them."""
-    # Imported here to keep a prefetch without a login fast.
-    import trio
-
-    from spegel_gossip.client.credentials import matching_logins
-
     logins = [
         {"username": one.username, "password": one.password, "identity_token": one.identity_token}
         for one in trio.run(matching_logins, path, image.registry, image.repository)

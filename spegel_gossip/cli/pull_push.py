@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -25,14 +25,29 @@ from spegel_gossip.oci.reference import Reference
 from spegel_gossip.util.findings import format_bytes
 from spegel_gossip.util.paths import exists, is_dir
 from spegel_gossip.util.textfiles import TextFileError, decode_text
+lazy from spegel_gossip.cli.run import run_interruptible
+lazy from spegel_gossip.client.config import ClientConfig
+lazy from spegel_gossip.client.credentials import (
+    CredentialChain,
+    CredentialSource,
+    DockerConfig,
+    GivenCredentials,
+    Login,
+)
+lazy from spegel_gossip.client.endpoint import endpoints_of
+lazy from spegel_gossip.client.pull import Puller
+lazy from spegel_gossip.client.push import Pusher
+lazy from spegel_gossip.client.session import Session
+lazy from spegel_gossip.oci.manifest import Platform
+lazy from spegel_gossip.oci.platforms import parse_platform, platform_of_machine
+lazy from spegel_gossip.stores.layout.directory import LayoutDirectory
+lazy from spegel_gossip.stores.layout.store import IndexServingStore, LayoutStore
+lazy from spegel_gossip.stores.layout.watcher import LayoutConfig
+lazy from spegel_gossip.stores.layout.writer import LayoutWriter
 
 if TYPE_CHECKING:
-    from spegel_gossip.client.credentials import CredentialSource
+    # `dataclass` would resolve a lazy import.
     from spegel_gossip.client.progress import Outcome, Role
-    from spegel_gossip.client.session import Session
-    from spegel_gossip.oci.manifest import Platform
-
-# The HTTP client is imported inside functions, so that argument errors are reported quickly.
 
 PASSWORD_ENVVAR = "SPEGEL_GOSSIP_REGISTRY_PASSWORD"  # noqa: S105 - the name, not the password
 
@@ -46,7 +61,6 @@ PODMAN_RUNTIME = Path("/run/containers")
 
 _OUTCOME_LABELS = {"held": "already there", "mounted": "mounted"}
 
-_Command = TypeVar("_Command", bound=Callable[..., Any])
 
 _OPTIONS = (
     click.option("--plain-http", is_flag=True, help="Connect to the registry without TLS."),
@@ -68,7 +82,7 @@ _OPTIONS = (
 )
 
 
-def registry_options(command: _Command) -> _Command:
+def registry_options[Command: Callable[..., Any]](command: Command) -> Command:
     """Add the options shared by `pull` and `push`."""
     for option in reversed(_OPTIONS):
         command = option(command)
@@ -81,8 +95,6 @@ def platform_option(text: str | None) -> Platform:
     Raises:
         ConfigError: the platform is invalid or cannot be detected.
     """
-    from spegel_gossip.oci.platforms import parse_platform, platform_of_machine
-
     return platform_of_machine(platform.machine()) if text is None else parse_platform(text)
 
 
@@ -94,8 +106,6 @@ def credential_source(
     Raises:
         ConfigError: the auth file is missing, or only one of username and password is given.
     """
-    from spegel_gossip.client.credentials import CredentialChain, DockerConfig, GivenCredentials, Login
-
     if environment is None:
         environment = os.environ
     auth_file: Path | None = flags["auth_file"]
@@ -180,13 +190,6 @@ def pull(ref: str, layout: Path, **flags: Any) -> None:  # noqa: ANN401 - click'
     reference = reference_argument(ref)
     if flags["all_platforms"] and flags["platform"]:
         raise ConfigError("--all-platforms and --platform are mutually exclusive: use one of them")
-    from spegel_gossip.client.config import ClientConfig
-    from spegel_gossip.client.endpoint import endpoints_of
-    from spegel_gossip.client.pull import Puller
-    from spegel_gossip.stores.layout.directory import LayoutDirectory
-    from spegel_gossip.stores.layout.store import LayoutStore
-    from spegel_gossip.stores.layout.watcher import LayoutConfig
-    from spegel_gossip.stores.layout.writer import LayoutWriter
 
     platform = None if flags["all_platforms"] else platform_option(flags["platform"])
     endpoints = endpoints_of(reference.registry, mirrors=flags["mirrors"], plain_http=flags["plain_http"])
@@ -235,11 +238,6 @@ def push(layout: Path, ref: str, **flags: Any) -> None:  # noqa: ANN401 - click'
     """
     reference = reference_argument(ref)
     with opened_layout(layout, is_silent=flags["quiet"] or flags["as_json"]) as directory:
-        from spegel_gossip.client.config import ClientConfig
-        from spegel_gossip.client.endpoint import endpoints_of
-        from spegel_gossip.client.push import Pusher
-        from spegel_gossip.stores.layout.store import IndexServingStore
-
         platform = None if flags["platform"] is None else platform_option(flags["platform"])
         entry = find_image(directory, reference, flags["image"], display_name=str(layout))
         mount_from = [*flags["mount_from"], *mount_candidates(directory, entry, reference)]
@@ -268,10 +266,6 @@ def _transfer(
     done: str,
 ) -> None:
     """Run a pull or push, showing its progress and then its result."""
-    from spegel_gossip.cli.run import run_interruptible
-    from spegel_gossip.client.config import ClientConfig
-    from spegel_gossip.client.session import Session
-
     credentials = credential_source(reference.registry, flags)
     with view(is_silent=flags["quiet"] or flags["as_json"]) as display:
         progress = TransferProgress(display, preposition, time.monotonic)

@@ -8,7 +8,6 @@ import signal
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 from fnmatch import fnmatch
-from typing import TypeVar
 
 import click
 
@@ -26,8 +25,6 @@ from spegel_gossip.config.paths import check_paths
 from spegel_gossip.config.values import LogFormat, LogLevel
 from spegel_gossip.diagnostics.admin.server import record_log_line
 from spegel_gossip.errors import one_failure
-
-_Result = TypeVar("_Result")
 
 _MULTILINE_FIELDS = frozenset({"exception", "stack"})
 
@@ -105,9 +102,9 @@ def termination_signals() -> list[signal.Signals]:
     return signals if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else [*signals, signal.SIGHUP]
 
 
-def run_interruptible(
-    work: Callable[[], Awaitable[_Result]], *, interrupt_message: Callable[[], str]
-) -> _Result:
+def run_interruptible[Result](
+    work: Callable[[], Awaitable[Result]], *, interrupt_message: Callable[[], str]
+) -> Result:
     """Run the async function `work` and return its result.
 
     If a termination signal arrives, cancel the work and print the text that `interrupt_message` returns.
@@ -121,7 +118,7 @@ def run_interruptible(
     import trio
 
     received: list[int] = []
-    results: list[_Result] = []
+    results: list[Result] = []
 
     async def main() -> None:
         with trio.open_signal_receiver(*termination_signals()) as signals:

@@ -10,7 +10,7 @@ import os
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -30,7 +30,6 @@ _TRUE = frozenset({"true", "1", "yes", "on"})
 _FALSE = frozenset({"false", "0", "no", "off"})
 _TOML_TYPES: dict[type, str] = {bool: "a boolean", list: "an array", dict: "a table"}
 
-_Command = TypeVar("_Command", bound=Callable[..., Any])
 
 Raw = str | bool | Sequence[str]
 
@@ -48,14 +47,16 @@ class SettingsFile:
     table: Mapping[str, object]
 
 
-def setting_options(*names: str, in_help: Collection[str] = SETTINGS) -> Callable[[_Command], _Command]:
+def setting_options[Command: Callable[..., Any]](
+    *names: str, in_help: Collection[str] = SETTINGS
+) -> Callable[[Command], Command]:
     """Return a decorator that adds `--config` and the named settings' flags to a command.
 
     The command receives raw values by field name, to pass to `load_settings`. Settings that are not in
     `in_help` are hidden from its help.
     """
 
-    def decorate(command: _Command) -> _Command:
+    def decorate(command: Command) -> Command:
         # click lists options in the reverse of the order in which their decorators are applied.
         for name in reversed(names):
             command = _option(name, SETTINGS[name], is_hidden=name not in in_help)(command)
@@ -69,7 +70,9 @@ def setting_options(*names: str, in_help: Collection[str] = SETTINGS) -> Callabl
     return decorate
 
 
-def _option(name: str, setting: Setting, *, is_hidden: bool) -> Callable[[_Command], _Command]:
+def _option[Command: Callable[..., Any]](
+    name: str, setting: Setting, *, is_hidden: bool
+) -> Callable[[Command], Command]:
     default = setting.default_text or format_default(default_of(name))
     text = f"{setting.help}  [{setting.envvar}; default: {default}]".replace("`", "")
     if setting.is_switch:

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
+lazy from rich.console import Console, Group, RenderableType
+lazy from rich.live import Live
+lazy from rich.table import Table
+lazy from rich.text import Text
 
 from spegel_gossip.cli.admin_options import socket_options
 from spegel_gossip.cli.output import human_seconds, printable, short_digest
 from spegel_gossip.diagnostics.admin.client import AdminError, admin_get
 from spegel_gossip.diagnostics.admin.shapes import ActivityShape, StatusShape, TransferShape
 from spegel_gossip.util.findings import format_bytes
-
-if TYPE_CHECKING:
-    from rich.console import RenderableType
 
 INTERVAL = 1.0
 _LEVELS = {"warn": "yellow", "fail": "red"}
@@ -31,11 +31,6 @@ def top(socket: Path) -> None:
 
     Without a terminal, print one screen, with the rates over one second.
     """
-    # Imported late: rich is slow to import.
-    from rich.console import Console
-    from rich.live import Live
-    from rich.text import Text
-
     console = Console(highlight=False)
     frame = Frame()
 
@@ -66,10 +61,6 @@ class Frame:
 
     def draw(self, status: StatusShape, activity: ActivityShape, now: float) -> RenderableType:
         """Render the node's status and active transfers. `now` is monotonic time in seconds."""
-        from rich.console import Group
-        from rich.table import Table
-        from rich.text import Text
-
         state = ("ready", "green") if status["ready"] else ("not ready", "red")
         members = ", ".join(f"{count} {name}" for name, count in status["members"].items() if count)
         lines = [

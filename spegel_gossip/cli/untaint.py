@@ -20,6 +20,7 @@ from spegel_gossip.kube.taint_sidecar import (
     wait_for_mirror,
     wait_for_warm_images,
 )
+lazy from spegel_gossip.kube.taints import StartupTaint
 
 DEFAULT_TAINT = "startup-taint.cluster-autoscaler.kubernetes.io/spegel-gossip"
 """The default taint key. Its prefix tells the Cluster Autoscaler that the node is still starting."""
@@ -66,8 +67,6 @@ def untaint(taint: str, timeout: float, wait_for_warm: bool, keep_running: bool,
     # PID 1 of a container ignores signals that have no handler.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     settings = load_settings(flags)
-    # The Kubernetes client takes a second to import, which `--help` should not wait for.
-    from spegel_gossip.kube.taints import StartupTaint
 
     node = settings["node_name"]
     startup_taint = StartupTaint(taint)

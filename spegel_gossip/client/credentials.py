@@ -271,7 +271,7 @@ def _matches(registry: str, name: str) -> bool:
     if "*" not in name:
         return registry == name
     labels, patterns = registry.split("."), name.split(".")
-    return len(labels) == len(patterns) and all(map(fnmatchcase, labels, patterns))
+    return len(labels) == len(patterns) and all(map(fnmatchcase, labels, patterns, strict=True))
 
 
 def _text(entry: Mapping[str, Any], key: str) -> str:
@@ -340,7 +340,7 @@ async def _run_helper(name: object, registry: str, *, configured_at: str) -> Log
         raise failure(f"failed with exit code {done.returncode}")
     try:
         response = json.loads(done.stdout)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         response = None
     if not isinstance(response, dict):
         raise failure("did not print a JSON object")

@@ -121,5 +121,5 @@ def parse_retry_after(text: str | None, now: float) -> float | None:
         return float(text[:_MAX_DELAY_DIGITS])
     try:
         return max(0.0, parsedate_to_datetime(text).timestamp() - now)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None

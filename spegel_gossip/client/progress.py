@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable
 from enum import Enum
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import trio
 
@@ -68,22 +68,20 @@ class ProgressListener(Protocol):
 Tell = Callable[[str], None]
 """A callback that shows the user a notice or warning."""
 
-_Result = TypeVar("_Result")
-
 
 def tell_nobody(text: str) -> None:
     """Discard a notice. This is the default callback for callers that show no notices."""
 
 
-async def wait_for(
-    step: Callable[[], Awaitable[_Result]],
+async def wait_for[Result](
+    step: Callable[[], Awaitable[Result]],
     what: str,
     *,
     tell: Tell,
     patient_for: float,
     at_most: float = math.inf,
     begins: trio.Event | None = None,
-) -> _Result:
+) -> Result:
     """Run `step` with a timeout of `at_most` seconds, and notify the user once after `patient_for` seconds.
 
     `what` describes the result, as in "a token from auth.example". If `begins` is given, both timers start
@@ -93,7 +91,7 @@ async def wait_for(
         TransientError: the step timed out.
         SpegelGossipError: the step failed.
     """
-    results: list[_Result] = []
+    results: list[Result] = []
     scope = trio.CancelScope()
 
     async def watch() -> None:

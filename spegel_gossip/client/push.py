@@ -224,7 +224,7 @@ class _TargetRepository:
         request = manifest_ask("HEAD", self.repository, reference)
         try:
             response, _ = await self.pusher.session.call(endpoint, request, max_bytes=MAX_ERROR_BYTES)
-        except (NotThereError, DeniedError, RegistryProtocolError):
+        except NotThereError, DeniedError, RegistryProtocolError:
             # Push permission does not imply pull permission, or access to the registry's blob store.
             return False
         return bool(response.headers.get("docker-content-digest") == str(digest))
@@ -305,7 +305,7 @@ class Upload:
         """Return why the blob needs no upload, or else open an upload session."""
         try:
             await self._call(endpoint, "HEAD", f"/v2/{self.repository}/blobs/{self.blob.digest}")
-        except (NotThereError, DeniedError):
+        except NotThereError, DeniedError:
             # Push permission does not imply pull permission.
             return Outcome.MOUNTED if await self._mount_or_start(endpoint) else None
         except RegistryProtocolError:

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Self, TypeVar
+from typing import Self
 from urllib.parse import urlencode, urlsplit
 
 import httpx
@@ -40,7 +40,6 @@ MAX_TOKEN_ANSWER_BYTES = 256 * 1024
 Body = Callable[[], httpx.AsyncByteStream] | bytes
 """A request body. A stream is given as a factory, because the request may be resent."""
 
-_Result = TypeVar("_Result")
 
 _CONTENT_PATH = re.compile(r"/v2/(.+)/(?:manifests|blobs)/[^/]+")
 
@@ -109,14 +108,14 @@ class Session:
         async with self.open(endpoint, ask) as response:
             return response, await self._read(response, max_bytes, what=f"{ask.what} from {response.host}")
 
-    async def wait_for(
+    async def wait_for[Result](
         self,
-        step: Callable[[], Awaitable[_Result]],
+        step: Callable[[], Awaitable[Result]],
         what: str,
         *,
         at_most: float = math.inf,
         begins: trio.Event | None = None,
-    ) -> _Result:
+    ) -> Result:
         """Call `progress.wait_for` with this session's `tell` and `patient_for`."""
         patient_for = self._config.patient_for
         return await wait_for(
@@ -278,7 +277,7 @@ class _Body(httpx.AsyncByteStream):
 async def _error(response: Answer, *, what: str) -> ClientError:
     try:
         body = await response.read(max_bytes=MAX_ERROR_BYTES)
-    except (TransientError, RegistryProtocolError):
+    except TransientError, RegistryProtocolError:
         # The status is enough to report the error.
         body = b""
     return error_of(

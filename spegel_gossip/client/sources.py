@@ -8,7 +8,7 @@ from __future__ import annotations
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -18,8 +18,6 @@ from spegel_gossip.client.errors import ClientError, NotThereError, TransientErr
 from spegel_gossip.client.progress import ProgressListener
 from spegel_gossip.util.backoff import backoff
 from spegel_gossip.util.concurrency import map_concurrently
-
-_Result = TypeVar("_Result")
 
 
 class Patience:
@@ -69,9 +67,9 @@ class Endpoints:
         """Return an `Endpoints` that contacts only the server of `url`, with the same retry settings."""
         return Endpoints([endpoint_of_url(url)], self.config, self.rng, self.progress)
 
-    async def get(
-        self, attempt: Callable[[Endpoint], Awaitable[_Result]], *, position: Callable[[], int] = lambda: 0
-    ) -> _Result:
+    async def get[Result](
+        self, attempt: Callable[[Endpoint], Awaitable[Result]], *, position: Callable[[], int] = lambda: 0
+    ) -> Result:
         """Run `attempt` against each endpoint in turn and return the first result.
 
         `attempt` resumes after any earlier failure. `position` returns the bytes transferred so far.
@@ -88,14 +86,14 @@ class Endpoints:
                     self._skip_mirror(mirror, exc)
         return await self._retry(registry, attempt, position, is_last=True)
 
-    async def _retry(
+    async def _retry[Result](
         self,
         endpoint: Endpoint,
-        attempt: Callable[[Endpoint], Awaitable[_Result]],
+        attempt: Callable[[Endpoint], Awaitable[Result]],
         position: Callable[[], int],
         *,
         is_last: bool,
-    ) -> _Result:
+    ) -> Result:
         """Run `attempt` against one endpoint, with retries.
 
         If the endpoint is a mirror, the caller can fall back to the next one. A mirror is therefore retried

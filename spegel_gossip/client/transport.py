@@ -237,7 +237,7 @@ async def speaks_tls(host: str, port: int) -> bool:
             async with await trio.open_tcp_stream(host, port) as stream:
                 await trio.SSLStream(stream, unchecked_tls_context(), server_hostname=host).do_handshake()
                 return True
-        except (OSError, trio.BrokenResourceError):
+        except OSError, trio.BrokenResourceError:
             pass
     return False
 

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 KEY: Final = "setting"
 """The key of the `Setting` in a dataclass field's metadata."""
 
-_Value = TypeVar("_Value")
 
 _ENVIRONMENT_PREFIX: Final = "SPEGEL_GOSSIP_"
 
@@ -45,16 +44,16 @@ class Setting:
         return _ENVIRONMENT_PREFIX + self.flag.upper().replace("-", "_")
 
 
-def define(
+def define[Value](
     flag: str,
     parse: Callable[[Any], object],
     metavar: str,
     text: str,
     *,
-    default: _Value,
+    default: Value,
     is_many: bool = False,
     default_text: str = "",
-) -> _Value:
+) -> Value:
     """Return a dataclass field with a default and a `Setting` in its metadata."""
     if default in (None, "", ()):
         default_text = default_text or "none"

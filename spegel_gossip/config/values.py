@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from fractions import Fraction
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from spegel_gossip.errors import ConfigError, redact_url
 from spegel_gossip.oci.errors import InvalidReferenceError
@@ -23,8 +23,6 @@ from spegel_gossip.oci.reference import DOCKER_HUB, normalize_registry
 from spegel_gossip.oci.tag_policy import parse_duration
 from spegel_gossip.stores.containerd.disk.space import FreeSpaceFloor
 from spegel_gossip.swim.address import MAX_PORT, Address
-
-T = TypeVar("T")
 
 MAX_SOCKET_PATH = 107
 """Maximum length of a Unix socket path in bytes. `sun_path` holds 108, including the terminating NUL."""
@@ -307,7 +305,7 @@ parse_log_level = one_of(
 parse_log_format = one_of(LogFormat, text=LogFormat.CONSOLE)
 
 
-def named(where: str, parse: Callable[[Any], T], raw: object) -> T:
+def named[T](where: str, parse: Callable[[Any], T], raw: object) -> T:
     """Return `parse(raw)`. If parsing fails, prefix the error message with the setting's name, `where`."""
     try:
         return parse(raw)
@@ -318,7 +316,7 @@ def named(where: str, parse: Callable[[Any], T], raw: object) -> T:
         raise ConfigError(f"{where}: {problem}", remedy=exc.explanation.remedy) from exc
 
 
-def each(parse: Callable[[str], T]) -> Callable[[Sequence[str]], tuple[T, ...]]:
+def each[T](parse: Callable[[str], T]) -> Callable[[Sequence[str]], tuple[T, ...]]:
     """Turn a parser of single values into a parser of lists."""
     return lambda texts: tuple(parse(text) for text in texts)
 

@@ -164,7 +164,7 @@ class Manifests:
             await self.get(digest, may_lease=False)
         except HoldersSkippedError:
             raise
-        except (NotAManifestError, NoHolderError, InvalidRangeError):  # an empty blob has no range
+        except NotAManifestError, NoHolderError, InvalidRangeError:  # an empty blob has no range
             return False
         return True
 

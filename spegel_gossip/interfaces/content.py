@@ -10,7 +10,7 @@ import re
 from collections.abc import Awaitable, Callable, Mapping, Set
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import TYPE_CHECKING, Protocol, runtime_checkable
+from typing import Protocol, TypeIs, runtime_checkable
 
 from spegel_gossip.errors import Explanation, SpegelGossipError
 from spegel_gossip.oci.descriptor import Descriptor
@@ -19,9 +19,6 @@ from spegel_gossip.oci.errors import InvalidManifestError
 from spegel_gossip.oci.manifest import MAX_MANIFEST_BYTES, Manifest, parse_manifest_untrusted
 from spegel_gossip.oci.reference import Reference, TagName
 from spegel_gossip.oci.walk import Follow, Visit, all_entries, walk
-
-if TYPE_CHECKING:
-    from typing_extensions import TypeIs
 
 
 class ContentStoreError(SpegelGossipError):
@@ -223,7 +220,7 @@ def pull_source(name: Reference) -> str:
 def is_committed(source: object) -> TypeIs[BlobReader]:
     """Return whether `source` is a `BlobReader`, which reads a complete blob.
 
-    An `isinstance` check of a runtime protocol would take 40 µs longer on Python 3.11.
+    An `isinstance` check of a runtime protocol would be slower.
     """
     return hasattr(source, "read_at")
 

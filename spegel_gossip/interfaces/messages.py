@@ -20,7 +20,7 @@ SWIM declares its own messages, in `swim/messages.py`.
 
 from __future__ import annotations
 
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 
@@ -38,7 +38,6 @@ FIRST_SWARM_TAG = 32
 """The swarm's messages share a channel with the directory's, which have lower tags."""
 
 _ARRAY_16 = b"\xdc"
-_T = TypeVar("_T")
 
 
 class WireStruct(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -67,7 +66,7 @@ def _all_capped(value: object) -> object:
             return value
 
 
-def decode_saved(data: bytes, kind: type[_T], *, what: str) -> _T:
+def decode_saved[T](data: bytes, kind: type[T], *, what: str) -> T:
     """Decode a `kind` from the JSON of a state file, or raise a `ValueError` that calls it `what`."""
     try:
         return msgspec.convert(_all_capped(msgspec.json.decode(data)), kind)
@@ -75,7 +74,7 @@ def decode_saved(data: bytes, kind: type[_T], *, what: str) -> _T:
         raise ValueError(f"malformed {what}: {exc}") from exc
 
 
-def decode_untrusted(data: bytes, kind: type[_T], *, what: str) -> _T:
+def decode_untrusted[T](data: bytes, kind: type[T], *, what: str) -> T:
     """Decode a `kind`, or raise a `DecodeError` that calls it `what`.
 
     A struct can add checks in `__post_init__`, by raising `ValueError` or `SpegelGossipError`.

@@ -71,7 +71,9 @@ class LocalImage:
 
 def is_same_listing(earlier: Collection[LocalImage] | None, current: Collection[LocalImage]) -> bool:
     """Return whether a store has not listed its images again. This is cheap enough for an idle loop."""
-    return earlier is not None and len(earlier) == len(current) and all(map(is_, earlier, current))
+    return (
+        earlier is not None and len(earlier) == len(current) and all(map(is_, earlier, current, strict=True))
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -12,7 +12,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, NoReturn, TypeVar
+from typing import Final, NoReturn
 
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.kube.output import PrintLine
@@ -34,8 +34,6 @@ RETRY_INTERVAL: Final = 0.5
 
 EXIT_TIMEOUT: Final = 20.0
 """Seconds for which a stopping pod retries, during which it delays the deletion of its namespace."""
-
-_Result = TypeVar("_Result")
 
 
 class TaintRemover:
@@ -133,7 +131,7 @@ class TaintRemover:
             raise failure
 
 
-def _retry(call: Callable[[], _Result]) -> _Result:
+def _retry[Result](call: Callable[[], Result]) -> Result:
     for _ in range(ATTEMPTS - 1):
         with suppress(SpegelGossipError):
             return call()

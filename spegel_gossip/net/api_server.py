@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from email.utils import parsedate_to_datetime
 from http import HTTPStatus
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import urlencode
 
 import urllib3
@@ -45,7 +45,6 @@ PAGE_SIZE: Final = 50
 JSON_PATCH: Final = "application/json-patch+json"
 
 Configure = Callable[[Configuration], None]
-_Item = TypeVar("_Item")
 
 
 class ApiRequestError(SpegelGossipError):
@@ -154,11 +153,11 @@ class RestClient:
                 f"no Kubernetes credentials ({exc}): run this in a pod with a ServiceAccount token"
             ) from exc
 
-    def list_all(
-        self, path: str, selectors: Mapping[str, str], parse: Callable[[dict[str, Any], float], _Item]
-    ) -> tuple[list[_Item], str]:
+    def list_all[Item](
+        self, path: str, selectors: Mapping[str, str], parse: Callable[[dict[str, Any], float], Item]
+    ) -> tuple[list[Item], str]:
         """Return a collection, and its resource version. `parse` gets each object and the server's time."""
-        items: list[_Item] = []
+        items: list[Item] = []
         query = {**selectors, "limit": PAGE_SIZE}
         with self.pool() as pool:
             while True:

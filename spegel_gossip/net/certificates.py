@@ -6,6 +6,5 @@ from typing import Final
 VERIFY_FLAGS: Final = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
 """Go's rules, which containerd and kubectl apply to the same servers.
 
-Python's defaults differ by version. Before 3.13, a trusted certificate must be a root. From 3.13, a CA must
-have a key usage, which `openssl req -x509` omits.
+By Python's default rules, a CA must have a key usage, which `openssl req -x509` omits.
 """

@@ -17,7 +17,7 @@ def registry_reason(body: bytes) -> str:
     """
     try:
         document = json.loads(body[:MAX_ERROR_BYTES])
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         line = body[:MAX_REASON_LENGTH].decode("ascii", errors="replace").strip()
         return line if line.isascii() and line.isprintable() and line[:1] not in "<{[" else ""
     errors = document.get("errors") if isinstance(document, dict) else None

@@ -39,7 +39,7 @@ def ephemeral_among(ports: Iterable[int]) -> list[int]:
     try:
         low, high = map(int, (_SETTINGS / "ip_local_port_range").read_text().split())
         spans = [[int(end) for end in span.split("-")] for span in _reserved()]
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
     return sorted(
         port

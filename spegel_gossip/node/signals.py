@@ -7,33 +7,30 @@ it. A call before that does nothing.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Generic, ParamSpec
 
 import trio
 
-_Arguments = ParamSpec("_Arguments")
 
-
-class Signal(Generic[_Arguments]):
+class Signal[**Arguments]:
     def __init__(self) -> None:
-        self._receivers: list[Callable[_Arguments, object]] = []
+        self._receivers: list[Callable[Arguments, object]] = []
 
-    def connect(self, receiver: Callable[_Arguments, object]) -> None:
+    def connect(self, receiver: Callable[Arguments, object]) -> None:
         self._receivers.append(receiver)
 
-    def __call__(self, *args: _Arguments.args, **kwargs: _Arguments.kwargs) -> None:
+    def __call__(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> None:
         for receiver in self._receivers:
             receiver(*args, **kwargs)
 
 
-class AsyncSignal(Generic[_Arguments]):
+class AsyncSignal[**Arguments]:
     def __init__(self) -> None:
-        self._receivers: list[Callable[_Arguments, Awaitable[object]]] = []
+        self._receivers: list[Callable[Arguments, Awaitable[object]]] = []
 
-    def connect(self, receiver: Callable[_Arguments, Awaitable[object]]) -> None:
+    def connect(self, receiver: Callable[Arguments, Awaitable[object]]) -> None:
         self._receivers.append(receiver)
 
-    async def __call__(self, *args: _Arguments.args, **kwargs: _Arguments.kwargs) -> None:
+    async def __call__(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> None:
         if not self._receivers:
             await trio.lowlevel.checkpoint()
         for receiver in self._receivers:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import hashlib
 import re
 from dataclasses import dataclass
+from sys import intern
 from typing import Protocol, Self
 
 from spegel_gossip.oci.errors import InvalidDigestError
-from spegel_gossip.util.strings import shared
 
 _DIGEST = re.compile(r"sha256:([0-9a-f]{64})|sha512:([0-9a-f]{128})")
 
@@ -51,7 +51,7 @@ class Digest:
         match = _DIGEST.fullmatch(text)
         if match is None:
             return None
-        return cls("sha256", shared(match[1])) if match[1] else cls("sha512", shared(match[2]))
+        return cls("sha256", intern(match[1])) if match[1] else cls("sha512", intern(match[2]))
 
     @classmethod
     def of(cls, data: bytes) -> Self:

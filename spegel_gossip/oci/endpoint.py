@@ -70,7 +70,7 @@ class RegistryEndpoint:
         """
         try:
             names = {_rewrite(repository, *rule) for rule in self.rewrites} - {repository}
-        except (re.error, OverflowError, RecursionError, ValueError):
+        except re.error, OverflowError, RecursionError, ValueError:
             return None
         return None if len(names) > 1 else next(iter(names), repository)
 

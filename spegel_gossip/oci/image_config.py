@@ -28,6 +28,6 @@ def parse_image_config_untrusted(data: bytes) -> ImageConfig | None:
     document = json.loads(data)
     try:
         diff_ids = tuple(Digest.parse(str(text)) for text in document["rootfs"]["diff_ids"])
-    except (KeyError, TypeError, InvalidDigestError):
+    except KeyError, TypeError, InvalidDigestError:
         return None
     return ImageConfig(platform, diff_ids, str(document.get("created")))

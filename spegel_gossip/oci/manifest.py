@@ -12,13 +12,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum
 from itertools import islice
+from sys import intern
 from typing import Any, Final
 
 from spegel_gossip.oci import media_type as types
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidDigestError, InvalidManifestError
-from spegel_gossip.util.strings import shared, without_surrogates
+from spegel_gossip.util.strings import without_surrogates
 
 MAX_MANIFEST_BYTES = 4 * 1024 * 1024
 """The maximum manifest size. distribution-spec recommends 4 MiB, and containerd reads at most 8 MiB."""
@@ -287,7 +288,7 @@ def _list(document: Mapping[str, Any], key: str) -> list[Any]:
 def _media_type(value: object) -> str:
     if not isinstance(value, str) or len(value) > MAX_MEDIA_TYPE_LENGTH:
         raise InvalidManifestError("a media type in the manifest is not a string, or is too long")
-    return shared(without_surrogates(value))
+    return intern(without_surrogates(value))
 
 
 def _text(document: Mapping[str, Any], key: str) -> str:

@@ -10,12 +10,12 @@ from __future__ import annotations
 import ipaddress
 import re
 from dataclasses import dataclass
+from sys import intern
 from typing import Self
 
 from spegel_gossip.errors import redact_url
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidDigestError, InvalidReferenceError, InvalidTagError
-from spegel_gossip.util.strings import shared
 
 DOCKER_HUB = "docker.io"
 _DOCKER_HUB_ALIASES = frozenset({"docker.io", "index.docker.io", "registry-1.docker.io"})
@@ -61,7 +61,7 @@ def normalize_registry(text: str) -> str:
         except ValueError as exc:
             raise InvalidReferenceError(text, "the brackets must contain an IPv6 address") from exc
     lowered = text.lower()
-    return DOCKER_HUB if lowered in _DOCKER_HUB_ALIASES else shared(lowered)
+    return DOCKER_HUB if lowered in _DOCKER_HUB_ALIASES else intern(lowered)
 
 
 def without_transport(text: str) -> str:
@@ -80,7 +80,7 @@ def check_repository(text: str) -> str:
             text,
             "the repository must consist of lowercase letters and digits, separated by '/', '.', '_' or '-'",
         )
-    return shared(str(text))  # a subclass of str cannot be interned
+    return intern(str(text))  # a subclass of str cannot be interned
 
 
 @dataclass(frozen=True, slots=True, order=True)

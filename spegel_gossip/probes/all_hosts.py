@@ -44,7 +44,7 @@ class RegistryProber:
         """Return None if the registry's hosts.toml is unreadable, and so may list any host."""
         try:
             return (await self._view(registry)).endpoints
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
 
     async def _view(self, registry: str) -> RuntimeView:

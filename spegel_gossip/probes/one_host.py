@@ -578,7 +578,7 @@ def _is_manifest(content: bytes) -> bool:
     """Return whether this is a manifest or an index of any schema."""
     try:
         document = json.loads(content)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return isinstance(document, dict) and (
         "schemaVersion" in document or str(document.get("mediaType")) in MANIFESTS

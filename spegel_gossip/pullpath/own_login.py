@@ -40,7 +40,7 @@ class OwnLogins:
         try:
             table, hosts = self._registry_table(), self._path.hosts(registry)
             login = login_in(table or {}, registry, hosts.endpoints)
-        except (OSError, TextFileError, ValueError, AttributeError):
+        except OSError, TextFileError, ValueError, AttributeError:
             return self._with_unknown_settings
         if not (hosts.has_mirror or self._path.knows_hosts(registry)):
             return self._with_unknown_settings

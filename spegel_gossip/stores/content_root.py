@@ -72,7 +72,7 @@ class ContentRoot:
         """Return the size of a blob's file, or None if there is no such file."""
         try:
             return _size(self.blob_path(digest))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
 
     def open_blob(self, digest: Digest, size: int) -> FileReader:
@@ -163,7 +163,7 @@ class ContentRoot:
         try:
             with open(f"{self._ingests}/{ingest_id}/{name}", "rb", buffering=0) as file:  # noqa: PTH123
                 return file.read(MAX_REF_BYTES).decode("utf-8", "replace").strip()
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return ""
 
 
@@ -175,7 +175,7 @@ def _names(directory: Path) -> list[str]:
     try:
         with os.scandir(directory) as entries:
             return [entry.name for entry in entries]
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
 
 

@@ -224,7 +224,7 @@ class _Watches:
             return
         try:
             watch = self._inotify.watch(self._root.ingests / ingest_id, _INGEST)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return
         self._ids[watch] = ingest_id
         self._ingests.refresh(self._root, ingest_id)

@@ -265,7 +265,7 @@ class ManifestCache:
         for root in roots:
             try:
                 wholeness(root, is_held=is_stored, manifest=lambda digest: self.get(digest, read))
-            except (InvalidManifestError, ContentNotFoundError):
+            except InvalidManifestError, ContentNotFoundError:
                 # The later check on the event loop hits the same error and reports it.
                 continue
 

@@ -137,7 +137,7 @@ class Ingests:
             if not ingest.has_data and self._observer is not None:
                 self._observer.on_data_created(root, ingest)
             ingest.has_data = True
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             if ingest.has_data:
                 self.end(root, ingest_id)
                 return

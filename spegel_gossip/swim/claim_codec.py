@@ -165,7 +165,7 @@ def claim_of_fields(fields: list[object]) -> Claim | None:
 def _appended(fields: list[object]) -> tuple[bytes, ...]:
     try:
         packed = tuple(pack(value) for value in fields[:MAX_APPENDED_FIELDS])
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         # Some msgpack versions read deeper nesting than they write. Such fields exceed the size limit anyway.
         return ()
     return packed if sum(map(len, packed)) <= MAX_APPENDED_BYTES else ()

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
-from typing import TypeVar
 
 from spegel_gossip.errors import DecodeError
 from spegel_gossip.swim.address import Address
@@ -35,8 +34,6 @@ from spegel_gossip.swim.prober import Prober
 from spegel_gossip.swim.receiver import Receiver
 from spegel_gossip.swim.relays import Relays
 from spegel_gossip.swim.view import View
-
-T = TypeVar("T")
 
 
 class Swim:
@@ -315,7 +312,7 @@ class Swim:
         """Return diagnostic details of every member."""
         return [self._detail(entry, now) for entry in self._view.table]
 
-    def _gossip_after(self, turns: Turns[T]) -> Turns[T]:
+    def _gossip_after[T](self, turns: Turns[T]) -> Turns[T]:
         """Wrap the generator `turns`, and schedule gossip for any pending updates after each of its steps."""
         next(turns)
         while True:

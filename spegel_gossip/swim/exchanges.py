@@ -9,7 +9,6 @@ import math
 import random
 from collections.abc import Container, Generator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
 
 from spegel_gossip.errors import DecodeError
 from spegel_gossip.swim.address import Address
@@ -29,8 +28,6 @@ from spegel_gossip.swim.messages import BucketHashes
 from spegel_gossip.swim.outbox import Outbox, PushPull
 from spegel_gossip.swim.view import View
 from spegel_gossip.util.backoff import backoff
-
-T = TypeVar("T")
 
 SCALE_THRESHOLD = 32
 """Cluster size above which membership tables are exchanged less often (memberlist's pushPullScale)."""
@@ -62,14 +59,14 @@ Merging them takes about 1 ms, and the resulting updates to the content director
 ENTRIES_A_TURN = 512
 """Number of local table entries to compare and encode before yielding to the event loop."""
 
-Turns = Generator[None, float, T]
+type Turns[T] = Generator[None, float, T]
 """A generator that does a long computation in short steps.
 
 Each `send(now)` runs one step. The result is the generator's return value.
 """
 
 
-def at_once(turns: Turns[T], now: float) -> T:
+def at_once[T](turns: Turns[T], now: float) -> T:
     """Run a step-by-step generator to completion and return its result."""
     try:
         next(turns)

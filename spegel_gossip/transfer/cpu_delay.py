@@ -25,7 +25,7 @@ def read_cpu_delay(proc: str = "/proc", cgroups: str = "/sys/fs/cgroup") -> CpuD
         except OSError:
             # Without a view of the cgroup, any wait beside an idle CPU may be due to a limit.
             return CpuDelay(waiting, _idle_seconds(proc))
-    except (OSError, ValueError, LookupError):
+    except OSError, ValueError, LookupError:
         return None
 
 

@@ -6,15 +6,12 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import trio
 
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.interfaces.transfer import Buffers
 from spegel_gossip.transfer.requests import HolderFailedError
-
-T = TypeVar("T")
 
 
 class Sources(ABC):
@@ -49,7 +46,7 @@ class Sources(ABC):
         """Record that the request has ended at `offset`."""
 
 
-async def attempt(sources: Sources, peer: Peer, request: Callable[[Peer], Awaitable[T]]) -> T | None:
+async def attempt[T](sources: Sources, peer: Peer, request: Callable[[Peer], Awaitable[T]]) -> T | None:
     """Send one request to a holder. Return None if it fails, or if `sources` no longer wants it."""
     with trio.CancelScope() as scope:
         sources.streaming(peer, scope.cancel)
@@ -62,7 +59,7 @@ async def attempt(sources: Sources, peer: Peer, request: Callable[[Peer], Awaita
     return None
 
 
-async def first_response(sources: Sources, request: Callable[[Peer], Awaitable[T]]) -> tuple[Peer, T]:
+async def first_response[T](sources: Sources, request: Callable[[Peer], Awaitable[T]]) -> tuple[Peer, T]:
     """Try holders until one responds, for a request that is never read in pieces.
 
     Raises:

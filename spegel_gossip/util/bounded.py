@@ -3,13 +3,9 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import TypeVar
-
-_Key = TypeVar("_Key")
-_Value = TypeVar("_Value")
 
 
-class BoundedTable(OrderedDict[_Key, _Value]):
+class BoundedTable[Key, Value](OrderedDict[Key, Value]):
     """A dictionary that evicts the least recently set key when it exceeds its size limit.
 
     Reading a key does not delay its eviction. Call `move_to_end` to mark a key as recently used.
@@ -21,7 +17,7 @@ class BoundedTable(OrderedDict[_Key, _Value]):
         super().__init__()
         self._limit = limit
 
-    def __setitem__(self, key: _Key, value: _Value) -> None:
+    def __setitem__(self, key: Key, value: Value) -> None:
         super().__setitem__(key, value)
         self.move_to_end(key)
         if len(self) > self._limit:

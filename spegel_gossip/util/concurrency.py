@@ -4,14 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
 from itertools import chain, islice
-from typing import TypeVar
 
 import trio
 
 from spegel_gossip.errors import one_failure
-
-_Item = TypeVar("_Item")
-_Result = TypeVar("_Result")
 
 Supervise = Callable[..., Awaitable[None]]
 """Runs a task, given its name in `node/tasks.py`, its function and its arguments."""
@@ -21,18 +17,18 @@ async def unsupervised(_name: str, run: Callable[..., Awaitable[object]], *args:
     await run(*args)
 
 
-async def map_concurrently(
-    work: Callable[[_Item], Awaitable[_Result]], items: Iterable[_Item], *, limit: int
-) -> list[_Result]:
+async def map_concurrently[Item, Result](
+    work: Callable[[Item], Awaitable[Result]], items: Iterable[Item], *, limit: int
+) -> list[Result]:
     """Apply `work` to the items, at most `limit` at a time, and return the results in order.
 
     An item is taken only when a worker is free. The first `SpegelGossipError` cancels the remaining work, and
     is raised without an exception group.
     """
     pending = enumerate(items)
-    results: dict[int, _Result] = {}
+    results: dict[int, Result] = {}
 
-    async def worker(first: tuple[int, _Item]) -> None:
+    async def worker(first: tuple[int, Item]) -> None:
         for number, item in chain([first], pending):
             results[number] = await work(item)
 

@@ -7,9 +7,6 @@ import errno
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
-
-_Content = TypeVar("_Content")
 
 
 def _write_and_sync(path: Path, content: bytes, *, flags: int = os.O_TRUNC, mode: int = 0o666) -> None:
@@ -82,7 +79,7 @@ class StateFile:
         self._loss = loss
         self._is_writable = True
 
-    def read(self, parse: Callable[[bytes], _Content]) -> _Content | None:
+    def read[Content](self, parse: Callable[[bytes], Content]) -> Content | None:
         """Return the parsed file, or None if it is missing, unreadable or invalid."""
         try:
             with self._path.open("rb") as file:

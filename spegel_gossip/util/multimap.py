@@ -3,32 +3,29 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Hashable, KeysView
-from typing import Final, Generic, TypeVar
-
-_Key = TypeVar("_Key", bound=Hashable)
-_Value = TypeVar("_Value", bound=Hashable)
+from typing import Final
 
 MAX_TUPLE_LENGTH: Final = 16
 """A tuple takes a quarter of a small dictionary's memory, but it is copied for every change."""
 
 
-class MultiMap(Generic[_Key, _Value]):
+class MultiMap[Key: Hashable, Value: Hashable]:
     """Maps keys to sets of values, both in insertion order. A key exists for as long as it has a value."""
 
     def __init__(self) -> None:
-        self._values: dict[_Key, tuple[_Value, ...] | dict[_Value, None]] = {}
+        self._values: dict[Key, tuple[Value, ...] | dict[Value, None]] = {}
 
-    def __contains__(self, key: _Key) -> bool:
+    def __contains__(self, key: Key) -> bool:
         return key in self._values
 
-    def keys(self) -> KeysView[_Key]:
+    def keys(self) -> KeysView[Key]:
         return self._values.keys()
 
-    def get(self, key: _Key) -> Collection[_Value]:
+    def get(self, key: Key) -> Collection[Value]:
         """Return a key's values. Copy them before changing the key during an iteration."""
         return self._values.get(key, ())
 
-    def add(self, key: _Key, value: _Value) -> None:
+    def add(self, key: Key, value: Value) -> None:
         values = self._values.get(key, ())
         if isinstance(values, dict):
             values[value] = None
@@ -36,7 +33,7 @@ class MultiMap(Generic[_Key, _Value]):
             values = (*values, value)
             self._values[key] = values if len(values) <= MAX_TUPLE_LENGTH else dict.fromkeys(values)
 
-    def discard(self, key: _Key, value: _Value) -> None:
+    def discard(self, key: Key, value: Value) -> None:
         values = self._values.get(key, ())
         if isinstance(values, dict):
             values.pop(value, None)

@@ -1,7 +1,7 @@
 """Tests of a path that tell "missing" from "cannot be checked". All functions block.
 
 Each raises `OSError` if the answer is unknown, as after a denied permission or a disk error. `os.path`
-returns False then, and so does `pathlib` from Python 3.14, which invites the caller to create a new file.
+and `pathlib` return False then, which invites the caller to create a new file.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ import math
 import os
 import threading
 from collections.abc import Callable
-from typing import Final, TypeVar, TypeVarTuple
+from typing import Final
 
 import trio
 
@@ -42,9 +42,6 @@ _RESOURCES: Final = {
     errno.ENOSPC: DISK_SPACE,
     errno.EDQUOT: DISK_SPACE,
 }
-
-_Result = TypeVar("_Result")
-_Arguments = TypeVarTuple("_Arguments")
 
 
 def missing_resource(exc: BaseException) -> str | None:
@@ -123,16 +120,16 @@ def has_spare_threads() -> bool:
     return True
 
 
-async def run_in_thread(
-    function: Callable[[*_Arguments], _Result],
-    *args: *_Arguments,
+async def run_in_thread[*Arguments, Result](
+    function: Callable[[*Arguments], Result],
+    *args: *Arguments,
     limiter: trio.CapacityLimiter | None = None,
     abandon_on_cancel: bool = False,
-) -> _Result:
+) -> Result:
     """Like `trio.to_thread.run_sync`, but wait if the kernel refuses to create a thread."""
     has_started, waited = False, 0.0
 
-    def work() -> _Result:
+    def work() -> Result:
         nonlocal has_started
         has_started = True
         return function(*args)

@@ -6,7 +6,7 @@ import json
 from collections import deque
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import trio
 
@@ -21,9 +21,6 @@ SAVE_INTERVAL: Final = 2.0
 
 EXIT_TIMEOUT: Final = 4.0
 """Seconds for which a stopping node waits for the disk."""
-
-Table = TypeVar("Table")
-Content = TypeVar("Content")
 
 
 class StateWriter:
@@ -52,7 +49,7 @@ class StateWriter:
             self._file.write(self._waiting.pop()())
 
 
-class SavedTable(Generic[Table]):
+class SavedTable[Table]:
     """A table that is saved as JSON after each batch of changes."""
 
     def __init__(
@@ -69,7 +66,7 @@ class SavedTable(Generic[Table]):
         self._snapshot, self._to_json = snapshot, to_json
         self._changed = trio.Event()
 
-    def read(self, parse: Callable[[bytes], Content]) -> Content | None:
+    def read[Content](self, parse: Callable[[bytes], Content]) -> Content | None:
         return None if self._file is None else self._file.read(parse)
 
     def changed(self) -> None:

@@ -86,7 +86,7 @@ def test_the_first_command_installs_the_release(prepared, page):
     first = prepared.read(page).split("```")[1]
 
     assert first.startswith(f"sh\nhelm install spegel-gossip oci://{REGISTRY}/lab-account-7/charts/")
-    assert f"pipx install {URL}/releases/download/v{__version__}/" in first
+    assert f"pipx install --python python3 {URL}/releases/download/v{__version__}/" in first
 
 
 def test_every_passage_is_in_a_page_and_every_platform_has_a_link(prepared):
@@ -295,12 +295,12 @@ def chart_text(helm, tmp_path):
 def test_an_unpublished_charts_notes_install_the_plugin_from_the_clone(chart_text):
     text = chart_text(CHART, "zone=", annotations={})
 
-    assert "pipx install ./plugin\n" in text
+    assert "pipx install --python python3 ./plugin\n" in text
     assert "github.com" not in text
 
 
 def test_so_do_the_notes_of_the_version_after_a_release(chart_text, prepared):
-    assert "pipx install ./plugin\n" in chart_text(
+    assert "pipx install --python python3 ./plugin\n" in chart_text(
         prepared.path / "deploy/chart", "zone=", appVersion="99.0.0"
     )
 
@@ -311,7 +311,8 @@ def test_a_released_chart_names_only_its_own_image_and_repository(chart_text, pr
 
     assert f"{IMAGE}:{__version__}" in text
     assert f"{URL}/blob/v{__version__}/docs/operations.md#node" in text
-    assert f"pipx install {URL}/releases/download/v{__version__}/kubectl_spegel_gossip-{__version__}-" in text
+    wheel = f"{URL}/releases/download/v{__version__}/kubectl_spegel_gossip-{__version__}-"
+    assert f"pipx install --python python3 {wheel}" in text
     assert "has published no image" not in text
 
 

@@ -119,7 +119,7 @@ def test_the_last_lines_install_the_plugin_and_keep_the_chosen_context(capsys, m
     print_next_steps("my lab")
 
     lines = [shlex.split(line) for line in capsys.readouterr().out.splitlines() if line[0] == " "]
-    assert Path(lines[0][2], "pyproject.toml").exists()
+    assert Path(lines[0][-1], "pyproject.toml").exists()
     assert lines[1] == ["kubectl", "spegel-gossip", "doctor", "--context", "my lab"]
 
 

@@ -11,6 +11,8 @@ DEBIAN = TOOLS / "guest/root"
 CHECKOUT = Path("/srv/spegel-gossip")
 """Where the guest has its copy of this repository."""
 
+PYTHON_PREFIX = Path("/opt/python")
+
 ROOT = Path(__file__).resolve().parents[2]
 _SOURCES = (
     "pyproject.toml",
@@ -34,7 +36,8 @@ def kernel() -> Path:
 def build(directory: Path, files: Mapping[Path, Path]) -> Path:
     """Write a disk image with these further files or directories of the host, by their path in the guest."""
     upper = directory / "upper"
-    for target, source in ({CHECKOUT / name: ROOT / name for name in _SOURCES} | dict(files)).items():
+    sources = {CHECKOUT / name: ROOT / name for name in _SOURCES}
+    for target, source in (sources | {PYTHON_PREFIX: TOOLS / "guest/python"} | dict(files)).items():
         copy = upper / target.relative_to("/")
         copy.parent.mkdir(parents=True, exist_ok=True)
         run("cp", "-a", str(source), str(copy))

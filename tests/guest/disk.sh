@@ -15,10 +15,10 @@ for file in /etc/resolv.conf /etc/hosts /etc/pip.conf /etc/ssl/certs/ca-certific
     mount --bind -o ro "$file" "root$file"
     borrowed="root$file $borrowed"
 done
-chroot root env --chdir="$checkout" --unset=TMPDIR PATH=/usr/sbin:/usr/bin PIP_NO_CACHE_DIR=1 sh -eu <<'INSIDE'
+chroot root env --chdir="$checkout" --unset=TMPDIR PATH=/opt/python/bin:/usr/sbin:/usr/bin PIP_NO_CACHE_DIR=1 sh -eu <<'INSIDE'
 sh scripts/install-unit
 ln -s /opt/spegel-gossip/venv-* /opt/venv
-python3 "$(echo /usr/share/python-wheels/pip-*.whl)/pip" install --target /opt/pytest pytest
+python3 -m pip install --target /opt/pytest pytest
 cp tests/guest/*.service /etc/systemd/system/
 systemctl enable lab-shell
 systemctl disable containerd

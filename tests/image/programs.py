@@ -3,6 +3,7 @@
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
+PYTHON = "/usr/local/bin/python3"
 
 IMPORT_EVERYTHING = """
 import importlib, pkgutil, spegel_gossip

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from image.programs import IMPORT_EVERYTHING, ROOT
+from image.programs import IMPORT_EVERYTHING, PYTHON, ROOT
 from kubelab.archives import read_archive
 from lab.absent import not_run
 from lab.ports import free_port
-from lab.process import Process, run, wait_until
+from lab.process import BASE_PYTHON, Process, run, wait_until
 
 pytestmark = [pytest.mark.matrix, pytest.mark.timeout(1800)]
 
@@ -26,7 +26,7 @@ def archive():
         checkout = Path(home, "checkout")
         shutil.copytree(ROOT, checkout, ignore=shutil.ignore_patterns(".*", "dist", "__pycache__"))
         run("chown", "-R", f"{NOBODY}:{NOBODY}", home)
-        environment = {**os.environ, "HOME": home, "PATH": os.defpath}
+        environment = {**os.environ, "HOME": home, "PATH": os.defpath, "PYTHON": BASE_PYTHON}
         user = {"user": NOBODY, "group": NOBODY, "extra_groups": [], "umask": 0o077}
         subprocess.run(["scripts/image", "arm64"], cwd=checkout, env=environment, check=True, **user)
         yield next(checkout.glob("dist/*-arm64.tar"))
@@ -43,7 +43,7 @@ def test_an_ordinary_user_builds_an_arm64_image_that_runs(archive, tmp_path, req
     for layer in layers:
         subprocess.run(["tar", "-xzC", root], input=layer.head, check=True)
     run("tar", "-xf", str(archive), "-C", str(root / "images"))
-    python = ["chroot", "--userspec=65532:65532", str(root), "/qemu", "/usr/bin/python3.11", "-I"]
+    python = ["chroot", "--userspec=65532:65532", str(root), "/qemu", PYTHON, "-I"]
 
     run(*python, "-c", IMPORT_EVERYTHING, timeout=600)
     serve = ["/usr/local/bin/spegel-gossip", "serve", "/images", f"--listen=127.0.0.1:{port}"]

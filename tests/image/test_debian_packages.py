@@ -102,4 +102,4 @@ def test_an_untrusted_certificate_is_reported_in_the_words_of_apt(tmp_path):
 
 @pytest.mark.parametrize("architecture", MACHINES)
 def test_every_package_is_locked(architecture):
-    assert {package.name for package in lock.read_lock(architecture)} == set(system.PACKAGES)
+    assert {package.name for package in lock.read_lock(architecture)} == set(system.DEBIAN_PACKAGES)

@@ -13,14 +13,15 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from image.programs import IMPORT_EVERYTHING, ROOT
+from image.programs import IMPORT_EVERYTHING, PYTHON, ROOT
+from kubectl_spegel_gossip import session
 from kubelab.archives import read_archive
 from lab.built import image_archive
 from lab.images import Artifact
 from lab.process import run
 from spegel_gossip.version import __version__
 
-MAX_COMPRESSED_BYTES = 40_000_000
+MAX_COMPRESSED_BYTES = 45_000_000
 
 
 @pytest.fixture(scope="module")
@@ -50,7 +51,7 @@ def test_the_image_has_no_shell_and_no_setuid_files(files: dict[str, int]) -> No
     folders = ("bin/", "sbin/", "usr/bin/", "usr/sbin/", "usr/local/bin/")
     programs = {path for path, mode in files.items() if mode & stat.S_IXUSR and path.startswith(folders)}
 
-    assert programs == {"usr/bin/python3.11", "usr/local/bin/spegel-gossip"}
+    assert programs == {"usr/local/bin/python3.15", "usr/local/bin/spegel-gossip"}
     rights = stat.S_ISUID | stat.S_ISGID | stat.S_IWOTH
     assert not [path for path, mode in files.items() if mode & rights]
 
@@ -59,13 +60,14 @@ def test_nothing_that_the_program_imports_was_pruned(image, tmp_path):
     for layer in image.blobs[1:]:
         subprocess.run(["tar", "-xzC", tmp_path], input=layer.head, check=True)
 
-    run("chroot", str(tmp_path), "/usr/bin/python3.11", "-Ic", IMPORT_EVERYTHING, timeout=200)
+    run("chroot", str(tmp_path), PYTHON, "-Ic", IMPORT_EVERYTHING, timeout=200)
 
     assert run("chroot", str(tmp_path), "/usr/local/bin/spegel-gossip", "version").strip() == __version__
+    assert run("chroot", str(tmp_path), session.PYTHON, "-V").startswith("Python 3.15.")
 
 
 def test_the_image_names_its_debian_release_for_scanners(files):
-    assert {"usr/lib/os-release", "etc/debian_version", "var/lib/dpkg/status.d/libssl3"} <= set(files)
+    assert {"usr/lib/os-release", "etc/debian_version", "var/lib/dpkg/status.d/libc6"} <= set(files)
 
 
 @pytest.fixture(scope="module")
@@ -93,10 +95,9 @@ def test_the_locked_versions_are_within_the_declared_ranges(lock, table, key):
     versions = locked(lock)
 
     for wanted in map(Requirement, tomllib.loads((ROOT / "pyproject.toml").read_text())[table][key]):
-        if wanted.marker is None or wanted.marker.evaluate({"python_version": "3.11"}):
-            version = versions.get(canonicalize_name(wanted.name))
-            assert version, f"{wanted} is missing: run scripts/make locks"
-            assert version in wanted.specifier, f"{wanted} is locked at {version}: run scripts/make locks"
+        version = versions.get(canonicalize_name(wanted.name))
+        assert version, f"{wanted} is missing: run scripts/make locks"
+        assert version in wanted.specifier, f"{wanted} is locked at {version}: run scripts/make locks"
 
 
 def test_the_sbom_lists_the_installed_packages(document) -> None:
@@ -106,5 +107,6 @@ def test_the_sbom_lists_the_installed_packages(document) -> None:
     assert listed["spegel-gossip"]["licenses"] == [{"expression": "Apache-2.0"}]
     assert listed["trio"]["purl"].startswith("pkg:pypi/trio@")
     assert listed["libc6"]["purl"].startswith("pkg:deb/debian/libc6@")
+    assert listed["openssl"]["purl"].startswith("pkg:conda/openssl@")
     references = [entry["bom-ref"] for entry in document["components"]]
     assert len(references) == len(set(references))

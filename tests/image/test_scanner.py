@@ -27,7 +27,7 @@ def test_trivy_lists_the_packages_of_the_sbom(tmp_path):
     (system,) = (one for one in found if one["type"] == "operating-system")
     assert (system["name"], system["version"].partition(".")[0]) == ("debian", "12")
     shipped = json.loads(image_archive().with_suffix(".cdx.json").read_text())["components"]
-    assert {"libc6", "libssl3", "python3.11-minimal", "trio"} <= {one["name"] for one in shipped}
+    assert {"libc6", "openssl", "python", "trio"} <= {one["name"] for one in shipped}
     assert {(one["name"], one["version"]) for one in shipped} <= {
         (one["name"], one.get("version")) for one in found
     }

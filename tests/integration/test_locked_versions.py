@@ -1,4 +1,4 @@
-"""The locks of `.venv`, and `scripts/lib/install_checkout.py`, which installs them."""
+"""The lock of `.venv`, and `scripts/lib/install_checkout.py`, which installs it."""
 
 import io
 import os
@@ -18,40 +18,27 @@ from packaging.utils import canonicalize_name
 
 ROOT = Path(__file__).resolve().parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
-PYTHONS = re.findall(r"Python :: (3\.\d+)", " ".join(PROJECT["project"]["classifiers"]))
 SCRIPT = runpy.run_path(str(ROOT / "scripts/lib/install_checkout.py"))
 
 
-def applies(requirement, python):
-    environment = {"python_version": python, "python_full_version": f"{python}.0"}
-    return requirement.marker is None or requirement.marker.evaluate(environment)
+def locked(path):
+    return dict(re.findall(r"^(\S+)==(\S+)", (ROOT / path).read_text(), re.MULTILINE))
 
 
-def locked(path, python):
-    pins = map(Requirement, re.findall(r"^\w[^\\\n]*", (ROOT / path).read_text(), re.MULTILINE))
-    return {pin.name: str(pin.specifier).removeprefix("==") for pin in pins if applies(pin, python)}
-
-
-@pytest.mark.parametrize("python", PYTHONS)
-def test_the_runtime_has_the_images_versions(python):
-    image = locked("deploy/requirements.txt", python)
+def test_the_runtime_has_the_images_versions():
+    image = locked("deploy/requirements.txt")
 
     assert image
-    assert image.items() <= locked("scripts/lib/locks/venv.txt", python).items()
+    assert image.items() <= locked(SCRIPT["LOCK"]).items()
 
 
-@pytest.mark.parametrize("python", PYTHONS)
-def test_each_declared_package_is_locked_within_its_range(python):
-    project = PROJECT["project"]
-    for lock, declared in (
-        ("venv.txt", project["dependencies"] + project["optional-dependencies"]["dev"]),
-        ("build.txt", PROJECT["build-system"]["requires"]),
-    ):
-        versions = locked(f"scripts/lib/locks/{lock}", python)
-        for wanted in map(Requirement, declared):
-            if applies(wanted, python):
-                version = versions.get(canonicalize_name(wanted.name), "0")
-                assert version in wanted.specifier, f"{wanted} is not in {lock}: run scripts/make locks"
+def test_each_declared_package_is_locked_within_its_range():
+    project, versions = PROJECT["project"], locked(SCRIPT["LOCK"])
+    declared = project["dependencies"] + project["optional-dependencies"]["dev"]
+
+    for wanted in map(Requirement, declared + PROJECT["build-system"]["requires"]):
+        version = versions.get(canonicalize_name(wanted.name), "0")
+        assert version in wanted.specifier, f"{wanted} is not locked: run scripts/make locks"
 
 
 class Index(BaseHTTPRequestHandler):
@@ -176,8 +163,8 @@ def test_a_refused_file_ends_with_the_way_to_the_newest_versions(index, tmp_path
     index.wheels = {"app-1": "", "app-2": ""}
     index.refuse = lambda path: 403 if "/app-1-" in path else None
     (tmp_path / "pyproject.toml").write_text('[project]\ndependencies = ["app"]')
-    (tmp_path / SCRIPT["LOCKS"]).mkdir(parents=True)
-    (tmp_path / SCRIPT["LOCKS"] / "venv.txt").write_text("app==1")
+    (tmp_path / SCRIPT["LOCK"]).parent.mkdir(parents=True)
+    (tmp_path / SCRIPT["LOCK"]).write_text("app==1")
 
     argv = [sys.executable, ROOT / "scripts/lib/install_checkout.py", "run", "locked"]
     done = subprocess.run(argv, cwd=tmp_path, capture_output=True, text=True, check=False)

@@ -2,7 +2,6 @@
 
 import re
 import subprocess
-import tomllib
 from pathlib import Path
 
 import pytest
@@ -40,13 +39,6 @@ def test_a_step_runs_alone():
 
 def test_an_unknown_name_is_refused_before_any_step_runs():
     assert run("working", "misspelled") == (1, [], [])
-
-
-def test_the_release_test_has_a_step_for_each_supported_python():
-    classifiers = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["classifiers"]
-    listed = subprocess.check_output(["sh", SCRIPT, "all", "--list"], text=True)
-
-    assert re.findall(r"(?m)^python-(.+)", listed) == re.findall(r"3\.\d+", " ".join(classifiers)) != []
 
 
 @pytest.mark.parametrize("suite", ["e2e", "herds"])

@@ -13,7 +13,7 @@ from lab.images import MIB
 from lab.node import MIRROR_PORT, PEER_PORT, STATUS_PORT
 from lab.process import wait_until
 
-PYTHON = "/usr/bin/python3.11"
+PYTHON = "/usr/local/bin/python3"
 CONNECT = """
 import socket, sys
 for port in sys.argv[2:]:

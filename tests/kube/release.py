@@ -199,7 +199,7 @@ class Release:
                 link.connect(str(node.machine.path(ADMIN_SOCKET)))
                 connection.request("GET", path)
                 document: dict[str, Any] = json.loads(connection.getresponse().read())
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 return {}
         return document
 

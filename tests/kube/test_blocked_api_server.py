@@ -109,7 +109,7 @@ def blocked(cluster: KubeCluster, case: Case) -> Iterator[Release]:
 
 def is_cut_off(release: Release, node: KubeNode) -> bool:
     """Whether the node's pod cannot reach the API server. A policy applies shortly after a pod starts."""
-    return release.execute(node, "/usr/bin/python3.11", "-c", CONNECT).strip() == "cut off"
+    return release.execute(node, "python3", "-c", CONNECT).strip() == "cut off"
 
 
 def names_api_server(release: Release, node: KubeNode) -> bool:

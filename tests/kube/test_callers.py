@@ -4,6 +4,7 @@ import json
 
 from kube.policies import PYTHON, ClientPod, push
 from lab.node import MIRROR_PORT, STATUS_PORT
+from lab.process import BASE_PYTHON
 from lab.registry import HOST
 
 FETCH = """
@@ -31,11 +32,11 @@ def test_only_root_on_the_node_and_the_mirrors_container_get_images_and_their_na
     as_nobody = ("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups")
 
     for target in closed:
-        assert json.loads(node.machine.run(PYTHON, "-c", FETCH, *target))[0] == 200
+        assert json.loads(node.machine.run(BASE_PYTHON, "-c", FETCH, *target))[0] == 200
         assert json.loads(release.execute(node, PYTHON, "-c", FETCH, *target))[0] == 200
         status, body = json.loads(pod.run(FETCH, *target))
         assert (status, "comes from a pod:" in body) == (403, True)
-        status, body = json.loads(node.machine.run(*as_nobody, PYTHON, "-c", FETCH, *target))
+        status, body = json.loads(node.machine.run(*as_nobody, BASE_PYTHON, "-c", FETCH, *target))
         assert (status, "comes from a user other than root:" in body) == (403, True)
     assert json.loads(pod.run(FETCH, holder.address, str(STATUS_PORT), "/api/status.json"))[0] == 403
     assert json.loads(pod.run(FETCH, holder.address, str(STATUS_PORT), "/metrics"))[0] == 200

@@ -11,11 +11,10 @@ from kube.documents import code_block, command
 from kube.objects import daemon_set
 from kube.policies import DENY_ALL, SCRAPE, ClientPod, cleanup_events, installed_with, namespace, push
 from kube.release import IMAGE, NAME, NAMESPACE, Release
-from kube.workstation import SYSTEM_PYTHON
 from kubelab.node import API_PORT
 from lab.images import MIB
 from lab.node import MIRROR_PORT, PEER_PORT, STATUS_PORT
-from lab.process import CommandError, wait_until
+from lab.process import BASE_PYTHON, CommandError, wait_until
 from lab.registry import HOST
 
 pytestmark = pytest.mark.only_on("cilium")
@@ -70,7 +69,7 @@ def assert_a_herd_takes_one_copy(cluster, release):
 
 def bytes_served(machine, url):
     """Ask from a process on the machine, because Cilium translates addresses only in its node's cgroup."""
-    return int(machine.run(SYSTEM_PYTHON, "-c", COUNT_BYTES, url))
+    return int(machine.run(BASE_PYTHON, "-c", COUNT_BYTES, url))
 
 
 class TestANamespaceThatDeniesAllTraffic:

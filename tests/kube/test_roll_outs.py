@@ -26,7 +26,7 @@ def app(seed: int, size: int = 4 * MIB) -> Artifact:
 
 def test_every_module_can_be_imported_in_the_image(cluster: KubeCluster, release: Release) -> None:
     # No module may depend on the parts of Python and the libraries that the image omits.
-    python = ("/usr/bin/python3.11", "-I", "-W", "error::ImportWarning")
+    python = ("python3", "-I", "-W", "error::ImportWarning")
     release.execute(cluster.nodes[-1], *python, "-c", IMPORT_ALL)
 
 

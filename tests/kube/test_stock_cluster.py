@@ -95,7 +95,7 @@ def faulty(cluster, tmp_path):
         {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}},
         {"apiVersion": "v1", "kind": "ConfigMap", "metadata": where, "data": {"patch": patch}},
     )
-    path = "/usr/local/lib/python3.11/dist-packages/fault.pth"
+    path = "/usr/local/lib/python3.15/site-packages/fault.pth"
     values = {
         "extraVolumes": [{"name": "fault", "configMap": {"name": "fault"}}],
         "extraVolumeMounts": [{"name": "fault", "subPath": "patch", "mountPath": path}],

@@ -29,7 +29,7 @@ class Reader:
         self.remaining = [found["command"] for found in EXAMPLE.finditer(self._page)]
 
     def install_plugin(self):
-        """Stand in for `pipx install ./plugin`, without a download."""
+        """Stand in for `pipx install --python python3 ./plugin`, without a download."""
         options = ("--no-deps", "--no-build-isolation", f"--target={self._plugin}")
         run(sys.executable, "-m", "pip", "install", *options, str(ROOT / "plugin"))
 

@@ -8,11 +8,9 @@ from pathlib import Path
 from kube.release import NAMESPACE
 from kubelab.cluster import ROOT, KubeCluster
 from lab.laptop import Laptop
-from lab.process import run
+from lab.process import BASE_PYTHON, run
 
 NOBODY = "65534"
-SYSTEM_PYTHON = "/usr/bin/python3"
-"""The tests' own Python may be in root's home directory, which the user cannot read."""
 
 LEAST_RIGHTS = {
     NAMESPACE: [("pods", ["get", "list"]), ("pods/exec", ["create"])],
@@ -29,7 +27,7 @@ class Workstation:
         self.home = directory
         self.home.mkdir()
         self.environment = self.home / "venv"
-        run(SYSTEM_PYTHON, "-m", "venv", "--without-pip", str(self.environment))
+        run(BASE_PYTHON, "-m", "venv", "--without-pip", str(self.environment))
         run(
             sys.executable,
             "-m",

@@ -69,7 +69,7 @@ class Host:
     drops_probes: bool = False
     listeners: dict = field(default_factory=dict)
     """By port: a function that takes the client's host and returns the server's end of a connection."""
-    udp: "Udp | None" = None
+    udp: Udp | None = None
     sent: int = 0
     """Bytes sent over TCP."""
     sent_to_other_sites: int = 0

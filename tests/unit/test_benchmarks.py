@@ -93,7 +93,7 @@ def test_a_table_names_each_release_machine_and_interpreter_that_it_shows(tmp_pa
 
     assert [results.median(name, "shown", "s") for name in "ab"] == [2, 2]
     assert results.origin() == (
-        "`a` measured spegel-gossip 1.0 with another build of Python than the image's (CPUs: 2 x Old). "
+        "`a` measured spegel-gossip 1.0 with another build of Python (CPUs: 2 x Old). "
         "`b` measured spegel-gossip 2.0 with the image's Python (CPUs: 2 x New)."
     )
 

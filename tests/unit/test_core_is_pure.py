@@ -74,7 +74,6 @@ def test_the_core_takes_randomness_as_an_argument(part: str) -> None:
 @pytest.mark.parametrize("part", PORTS)
 def test_interfaces_do_no_io(part: str) -> None:
     for path in modules(part):
-        # typing_extensions is imported only during type checking.
-        tops = {name.split(".")[0] for name in imports_of(path)} - PURE_PACKAGES - {"typing_extensions"}
+        tops = {name.split(".")[0] for name in imports_of(path)} - PURE_PACKAGES
         assert tops <= sys.stdlib_module_names, f"{path}: third-party import {tops}"
         assert not tops & IMPURE, f"{path}: {tops & IMPURE}"

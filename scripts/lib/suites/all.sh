@@ -1,4 +1,4 @@
-# The release test: CI, k3s, kubeadm, a booted guest, and every supported Python and containerd.
+# The release test: CI, k3s, kubeadm, a booted guest, and every supported containerd.
 #
 # Runs everything in CI, k3s, kubeadm, a booted guest, the cases marked `slow` or `matrix`, and each end-to-end case
 # on every supported containerd. Takes hours and needs root. A missing tool or a skipped test fails its step.
@@ -16,11 +16,7 @@ neighbours=tests/e2e/clients/test_neighbours.py
 define_step lint "$suite lint"
 define_step fast "$suite fast -m ''"
 define_step clusters "$suite clusters -m '' --timeout 1800"
-define_step lowest "$suite lowest"
 define_step newest-packages "$suite newest-packages"
-for version in $(supported_pythons); do
-    define_step "python-$version" "$suite python $version"
-done
 for version in debian 1.7.35 2.0.14 2.1.4 2.2.6 2.3.7 2.4.3; do
     build="$make containerd $version"
     [ $version != debian ] || build=true

@@ -30,7 +30,7 @@ step "sh scripts/make containerd 2.4.3 && sh scripts/make helm"
 start_lane clusters 19 \
     "sh scripts/test clusters --timeout 1800" \
     "$pytest -n 2 --timeout 1800 -m 'matrix and not slow' tests/simulation"
-step "sh scripts/test newest-python"
+step "sh scripts/demo"
 
 # The end-to-end tests run two labs at a time, and this lane is the third.
 start_lane third-lab 0 \

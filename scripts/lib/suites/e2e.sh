@@ -1,7 +1,7 @@
 # Real containerds and a registry in network namespaces.
 #
 # The end-to-end suite, each case on the containerds that can affect it: Debian's 1.6, the newest, or both. Needs root, and
-# Go 1.26 for the newest (scripts/make containerd, a minute).
+# Go 1.27 for the newest (scripts/make containerd, a minute).
 #   scripts/test e2e                             the cases that CI runs
 #   scripts/test e2e herds | others [OPTIONS]    only those in which many nodes pull at once, or only the others
 #   scripts/test e2e PYTEST-ARGUMENT...          --containerd all for every version, or files

@@ -2,7 +2,7 @@
 #
 # Checks the container image, then tests the chart on real k3s: install, growth from one node to three, loss of the API
 # server and upgrade, on k3s's containerd and on Debian's. The first run spends 30 more minutes building programs.
-# The nodes are namespaces on this machine, which needs root, micromamba and Go 1.26.
+# The nodes are namespaces on this machine, which needs root, micromamba and Go 1.27.
 #   scripts/test k3s [PYTEST ARGUMENTS]        -m "" includes the long cases, which are marked `matrix`
 export CI=true # a skipped test is a failure
 is_root || fail "network namespaces need root. Run: sudo scripts/test k3s"

@@ -1,7 +1,7 @@
 # The chart on upstream Kubernetes, with Helm 4.
 #
 # Runs tests/kube on clusters that kubeadm sets up, without the tests that need k3s. The nodes are namespaces on this
-# machine, which needs root, micromamba and Go 1.26.
+# machine, which needs root, micromamba and Go 1.27.
 #   scripts/test kubeadm [PYTEST OPTIONS]     -m "" includes the long cases; --kubernetes kubeadm-ipv6 is IPv6 only
 #   scripts/test kubeadm FILE...              only these tests, without building Spegel and the previous release
 #   scripts/test kubeadm VERSION [ARGUMENTS]  on this release of Kubernetes, such as 1.37.2, which it builds first

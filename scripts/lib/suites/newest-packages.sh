@@ -1,7 +1,17 @@
 # The demo and the usual tests with the newest release of every package, instead of the locked one.
 #
 # Shows what `pip install` gives a user today, and what the next `scripts/make locks` would break.
-# Runs in a fresh copy, on the newest supported Python, because some releases need it. Needs micromamba.
+# Runs as a new user would, in a fresh copy without .git.
 #   scripts/test newest-packages [ARGUMENTS OF scripts/test]
 export PACKAGE_VERSIONS=newest
-exec sh scripts/test python "$(supported_pythons | tail -n 1)" "$@"
+need_python
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+trap 'exit 130' INT TERM HUP
+"$python" - "$work/source" <<'PYTHON'
+import pathlib, shutil, sys
+ignored = [line.rstrip("/") for line in pathlib.Path(".gitignore").read_text().splitlines()]
+shutil.copytree(".", sys.argv[1], symlinks=True, ignore=shutil.ignore_patterns(".git", *ignored))
+PYTHON
+sh "$work/source/scripts/demo"
+sh "$work/source/scripts/test" "$@"

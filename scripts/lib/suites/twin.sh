@@ -1,6 +1,6 @@
 # Two real containerds, with and without the mirror, on drawn nodes and registries.
 #
-# Fails if a pull differs in a way that the manual does not list. Needs root, Go 1.26 and micromamba.
+# Fails if a pull differs in a way that the manual does not list. Needs root, Go 1.27 and micromamba.
 #   scripts/test twin                       the fixed seeds and examples, as CI runs them
 #   scripts/test twin SEED|FIRST-LAST|FILE.py [--containerd VERSION] [--jobs N] [--quick] [--shrink] [--logs DIR] [-v]
 need_lab

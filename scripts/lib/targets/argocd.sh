@@ -1,7 +1,7 @@
 # Argo CD, for the Kubernetes tests.
 #
 # Installs conda-forge's Argo CD and Redis into .tools/, unless they exist. The CRDs come from Argo CD's Go module.
-# Needs micromamba, Go 1.26 and the Go module proxy.
+# Needs micromamba, Go 1.27 and the Go module proxy.
 . scripts/lib/go.sh
 version=3.4.3
 target="$root/.tools/argocd-$version"

@@ -1,7 +1,7 @@
 # Cilium's agent, operator and CNI plugin, for the Kubernetes tests.
 #
 # Builds them into .tools/, with the sources of the agent's BPF programs, unless they exist. Takes ten CPU minutes. Needs
-# Go 1.26 and the Go module proxy.
+# Go 1.27 and the Go module proxy.
 . scripts/lib/go.sh
 version=1.20.6
 module=github.com/cilium/cilium

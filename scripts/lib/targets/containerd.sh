@@ -1,7 +1,7 @@
 # A containerd release, for the end-to-end tests.
 #
 # Builds containerd and ctr (1.7 or later) from their Go module into .tools/containerd-VERSION, unless they exist.
-# Used by the end-to-end tests. Takes a minute, and needs Go 1.26 and the Go module proxy.
+# Used by the end-to-end tests. Takes a minute, and needs Go 1.27 and the Go module proxy.
 #   scripts/make containerd 2.2.6
 . scripts/lib/go.sh
 [ $# -eq 1 ] || fail "usage: scripts/make containerd VERSION, for instance 2.2.6"

@@ -1,7 +1,7 @@
 # Flux's helm-controller, for the Kubernetes tests.
 #
 # Builds helm-controller into .tools/, with the CRDs that it needs, unless it exists. Takes nine CPU minutes. Needs
-# Go 1.26 and the Go module proxy.
+# Go 1.27 and the Go module proxy.
 . scripts/lib/go.sh
 version=1.6.1
 sources=1.9.0

@@ -1,7 +1,7 @@
 # The hosts.toml resolver of k3s's containerd, for the end-to-end tests.
 #
 # Builds tests/support/lab/resolve against the fork of containerd in k3s into .tools/, unless it exists. That fork reads
-# hosts.toml differently. Used by the end-to-end tests. Needs Go 1.26 and the Go module proxy.
+# hosts.toml differently. Used by the end-to-end tests. Needs Go 1.27 and the Go module proxy.
 . scripts/lib/go.sh
 module=github.com/containerd/containerd/v2
 # The release in the k3s of scripts/make k3s.

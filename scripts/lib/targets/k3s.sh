@@ -1,7 +1,7 @@
 # k3s and CoreDNS, for the Kubernetes tests.
 #
 # Builds k3s with its containerd shim, CoreDNS and a pause program into .tools/ for tests/kube, unless they exist.
-# Takes about 45 CPU minutes and 5 GB of build cache. Needs a C compiler, Go 1.26 and the Go module proxy.
+# Takes about 45 CPU minutes and 5 GB of build cache. Needs a C compiler, Go 1.27 and the Go module proxy.
 . scripts/lib/go.sh
 module=github.com/k3s-io/k3s
 wanted=v1.35.1-0.20260211145931-c5b158798933

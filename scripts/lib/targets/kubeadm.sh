@@ -1,7 +1,7 @@
 # Upstream Kubernetes and Helm 4, for the Kubernetes tests.
 #
 # Installs conda-forge's Kubernetes, Helm and CoreDNS into .tools/, and builds containerd with its shim, unless they exist.
-# Takes two minutes. Needs micromamba, Go 1.26 and the Go module proxy.
+# Takes two minutes. Needs micromamba, Go 1.27 and the Go module proxy.
 #   scripts/make kubeadm [VERSION]     also builds this release of Kubernetes, such as 1.37.2, in about 35 CPU minutes
 . scripts/lib/go.sh
 packaged=1.34.3

@@ -1,18 +1,19 @@
 # The locked versions of the packages in the image and in .venv.
 #
 # Locks the image's packages at the newest versions that pyproject.toml and Debian 12 allow, with their hashes.
-# deploy/requirements.txt and debian-packages.txt go into the image. The other deploy/*-requirements.txt build it.
-# scripts/lib/locks has the versions for .venv: the image's, and the newest of the other packages.
-#   scripts/make locks            everything
+# deploy/requirements.txt and *-packages.txt go into the image. The other deploy/*-requirements.txt build it.
+# scripts/lib/venv-requirements.txt has the versions for .venv: the image's, and the newest of the other packages.
+#   scripts/make locks            everything; needs micromamba
 #   scripts/make locks debian     only Debian's packages
 #   scripts/make locks venv       only the packages that the image does not have, such as the development tools
 . scripts/lib/image.sh
 case "$*" in
 "" | venv) ;;
-debian) builder lock; exit ;;
+debian) builder lock-debian; exit ;;
 *) fail "usage: scripts/make locks [debian | venv]" ;;
 esac
-"${PYTHON:-python3}" -m venv "$work"
+need_python
+"$python" -m venv "$work"
 retry "$work/bin/pip" install --quiet --disable-pip-version-check uv || fail "pip could not install uv."
 "$work/bin/python" >"$work/backend.in" <<'PYTHON'
 import pathlib, tomllib
@@ -29,7 +30,7 @@ lock() {
     for machine in x86_64 aarch64; do
         # shellcheck disable=SC2046,SC2086 # lists of words
         "$work/bin/uv" pip compile --quiet --no-header --no-annotate --generate-hashes --only-binary :all: \
-            --python-version 3.11 --python-platform "$machine-manylinux_2_36" \
+            --python-version 3.15 --python-platform "$machine-manylinux_2_36" \
             $(printf -- '--no-emit-package %s ' $unused) "$1" >"$work/$machine"
     done
     diff "$work/x86_64" "$work/aarch64" ||
@@ -38,15 +39,13 @@ lock() {
     say "$2: $(grep -c == "$2") packages"
 }
 
-# lock_venv OUTPUT IMAGE-LOCK MARKER INPUT...: where MARKER is true, packages keep their versions from IMAGE-LOCK.
+# lock_venv OUTPUT: the image's packages keep their versions.
 lock_venv() {
-    output=$1
-    sed -n "s/^\([^ ]*==[^ ]*\).*/\1 ; $3/p" "$2" >"$work/image.txt"
-    shift 3
-    "$work/bin/uv" pip compile --quiet --no-header --no-annotate --universal --fork-strategy fewest \
-        --python-version 3.11 --constraint "$work/image.txt" "$@" >"$work/universal"
-    { echo "# Written by scripts/make locks, for every supported Python and platform."; grep == "$work/universal"; } >"$output"
-    say "$output: $(grep -c == "$output") versions"
+    sed -n 's/^\([^ ]*==[^ ]*\).*/\1/p' deploy/requirements.txt >"$work/image.txt"
+    "$work/bin/uv" pip compile --quiet --no-header --no-annotate --universal --fork-strategy fewest --python-version 3.15 \
+        --constraint "$work/image.txt" --extra dev pyproject.toml "$work/backend.in" >"$work/universal"
+    { echo "# Written by scripts/make locks, for every platform."; grep == "$work/universal"; } >"$1"
+    say "$1: $(grep -c == "$1") versions"
 }
 
 if [ $# -eq 0 ]; then
@@ -54,7 +53,5 @@ if [ $# -eq 0 ]; then
     lock "$work/build.in" deploy/build-requirements.txt
     lock "$work/uv.in" deploy/uv-requirements.txt
 fi
-lock_venv scripts/lib/locks/venv.txt deploy/requirements.txt "python_version >= '3.11'" --extra dev pyproject.toml
-# Later versions of Python have another generator for the stubs, with other dependencies.
-lock_venv scripts/lib/locks/build.txt deploy/build-requirements.txt "python_version < '3.14'" "$work/backend.in"
-[ $# -gt 0 ] || builder lock
+lock_venv scripts/lib/venv-requirements.txt
+[ $# -gt 0 ] || { builder lock-debian && builder lock-conda; }

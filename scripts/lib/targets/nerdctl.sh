@@ -1,7 +1,7 @@
 # A nerdctl release, for the end-to-end tests.
 #
 # Builds nerdctl from its Go module into .tools/nerdctl-VERSION, unless it exists. Takes three CPU minutes, and needs
-# Go 1.26 and the Go module proxy. kubespray ships 2.2.2.
+# Go 1.27 and the Go module proxy. kubespray ships 2.2.2.
 #   scripts/make nerdctl 2.2.2
 . scripts/lib/go.sh
 [ $# -eq 1 ] || fail "usage: scripts/make nerdctl VERSION, for instance 2.2.2"

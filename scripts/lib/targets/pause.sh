@@ -1,6 +1,6 @@
 # The program that the pods of the Kubernetes tests run.
 #
-# Builds tests/support/kubelab/pause.go into .tools/pause, unless it exists. Needs Go 1.26.
+# Builds tests/support/kubelab/pause.go into .tools/pause, unless it exists. Needs Go 1.27.
 . scripts/lib/go.sh
 target="$root/.tools/pause"
 if missing "$target/pause"; then

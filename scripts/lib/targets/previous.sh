@@ -15,6 +15,8 @@ if [ "$(cat "$target/.commit" 2>/dev/null)" != $commit ]; then
     echo $commit >"$target/.commit"
 fi
 if [ "${1:-}" = image ] && ! ls "$target"/dist/*.tar >/dev/null 2>&1; then
-    SOURCE_DATE_EPOCH=$(git log -1 --format=%ct $commit) sh "$target/scripts/image"
+    # That release's image has Debian 12's Python, which also compiles its bytecode.
+    /usr/bin/python3 -c 'import ensurepip' 2>/dev/null || retry apt_install python3-venv
+    PYTHON=/usr/bin/python3 SOURCE_DATE_EPOCH=$(git log -1 --format=%ct $commit) sh "$target/scripts/image"
 fi
 say "the previous release is in .tools/previous"

@@ -1,7 +1,7 @@
 # Spegel, for the benchmarks.
 #
 # Builds Spegel into .tools/, for the benchmarks, unless it exists.
-# Takes a few minutes. Needs Go 1.26.6 and the Go module proxy.
+# Takes a few minutes. Needs Go 1.27 and the Go module proxy.
 . scripts/lib/go.sh
 version=0.8.1
 target="$root/.tools/spegel-$version"

@@ -5,8 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 import click
+lazy from rich.console import Console
 
 from spegel_gossip.cli.output import print_line
+lazy from spegel_gossip.cli.demo.run import run_demo
+lazy from spegel_gossip.cli.demo.scenario import CheckError
+lazy from spegel_gossip.cli.run import run_interruptible
 
 
 @click.command("demo")
@@ -47,13 +51,6 @@ def demo(nodes: int, size: int, seed: int, keep: bool, picture: Path | None) -> 
     It needs no root, containerd or network. Everything runs on loopback addresses in a temporary directory,
     which is removed at the end. The exit code is 0 if every check passes.
     """
-    # Imported late, so that argument errors are reported quickly.
-    from rich.console import Console
-
-    from spegel_gossip.cli.demo.run import run_demo
-    from spegel_gossip.cli.demo.scenario import CheckError
-    from spegel_gossip.cli.run import run_interruptible
-
     console = Console(highlight=False)
     try:
         run_interruptible(

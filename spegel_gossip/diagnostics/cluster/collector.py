@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from http import HTTPStatus
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -51,8 +51,6 @@ At the limit, further requests wait.
 
 ReportSource = Callable[[], Awaitable[bytes | None]]
 """Returns this node's encoded report, or None if the report is not ready and the caller should retry."""
-
-_Item = TypeVar("_Item")
 
 
 @dataclass(slots=True)
@@ -151,10 +149,10 @@ class Collector:
         await exchange.respond(status, body=body, sealed=True)
 
 
-async def _fan_out(
-    items: Iterable[_Item], work: Callable[[_Item], Awaitable[None]], places: trio.Semaphore
+async def _fan_out[Item](
+    items: Iterable[Item], work: Callable[[Item], Awaitable[None]], places: trio.Semaphore
 ) -> None:
-    async def work_and_release(item: _Item) -> None:
+    async def work_and_release(item: Item) -> None:
         try:
             await work(item)
         finally:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import structlog
 import trio
@@ -20,17 +20,15 @@ BACKGROUND_TIMEOUT: Final = 120.0
 STALE_INTERVAL: Final = 30.0
 """Seconds for which a result is kept after it has expired, to be shown during the next poll."""
 
-_Value = TypeVar("_Value")
-
 
 @dataclass(slots=True)
-class _Round(Generic[_Value]):
+class _Round[Value]:
     wanted: trio.Event = field(default_factory=trio.Event)
     ended: trio.Event = field(default_factory=trio.Event)
-    value: _Value | None = None
+    value: Value | None = None
 
 
-class SharedPoll(Generic[_Value]):
+class SharedPoll[Value]:
     """Polls on demand, in a task of its own, so that a poll completes even if its caller disconnects.
 
     A caller waits for about `timeout` seconds at most. If there is an earlier result, it then gets that, and
@@ -39,18 +37,18 @@ class SharedPoll(Generic[_Value]):
 
     def __init__(
         self,
-        poll: Callable[[float], Awaitable[_Value]],
+        poll: Callable[[float], Awaitable[Value]],
         *,
         timeout: float,
         interval: Callable[[], float] | None = None,
     ) -> None:
         """`poll` takes its deadline. A result lasts for `interval`; without one, none is kept."""
         self._poll, self._timeout, self._interval = poll, timeout, interval
-        self._value: _Value | None = None
+        self._value: Value | None = None
         self._expires_at = -math.inf
-        self._round: _Round[_Value] = _Round()
+        self._round: _Round[Value] = _Round()
 
-    async def get(self) -> _Value:
+    async def get(self) -> Value:
         value, current = self._value, self._round
         if value is None or trio.current_time() >= self._expires_at:
             current.wanted.set()

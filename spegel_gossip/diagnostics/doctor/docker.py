@@ -91,7 +91,7 @@ def _folder_of(entry: str) -> str:
         if "/" in address:
             return "" if ipaddress.ip_network(address, strict=False).is_loopback else DEFAULT_FOLDER
         return normalize_registry(address)
-    except (ValueError, InvalidReferenceError):
+    except ValueError, InvalidReferenceError:
         return ""  # Docker does not start with such an entry.
 
 
@@ -106,5 +106,5 @@ def _uses_classic_store(daemon_file: Path) -> bool:
             return not is_enabled
         # The default depends on the version that was first installed. Only the classic store has this file.
         return any(Path(settings.get("data-root", DATA_ROOT)).glob("image/*/repositories.json"))
-    except (OSError, ValueError, AttributeError, TypeError):
+    except OSError, ValueError, AttributeError, TypeError:
         return False

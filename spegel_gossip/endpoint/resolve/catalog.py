@@ -290,7 +290,7 @@ class Catalog:
             return _platform_key(
                 Platform(config.get("os") or "linux", config["architecture"], config.get("variant") or "")
             )
-        except (ValueError, AttributeError, RecursionError):
+        except ValueError, AttributeError, RecursionError:
             return "unknown/unknown"
 
 

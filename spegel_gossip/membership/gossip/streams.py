@@ -6,7 +6,6 @@ After each call into `Swim`, the `flush` callback sends the messages and events 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
 
 import structlog
 import trio
@@ -43,8 +42,6 @@ At the limit, further requests wait.
 
 MAX_SEED_FAILURES = 64
 """Maximum number of seeds whose last error is kept. At the limit, `doctor` omits the oldest."""
-
-T = TypeVar("T")
 
 
 class Streams:
@@ -122,7 +119,7 @@ class Streams:
             self.seed_failures.pop(exchange.addresses[0], None)
             engine.push_pull_done(exchange, trio.current_time())
 
-    async def _run_in_steps(self, turns: Turns[T]) -> T:
+    async def _run_in_steps[T](self, turns: Turns[T]) -> T:
         """Run the generator `turns` to completion, yielding to the event loop after each step."""
         next(turns)
         self._merging += 1

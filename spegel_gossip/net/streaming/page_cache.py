@@ -19,7 +19,7 @@ def read_cached(fd: int, offset: int, buffer: memoryview) -> memoryview:
     """Read into `buffer`, and return the filled part. It is empty if reading might wait for the disk."""
     try:
         return buffer[: os.preadv(fd, [buffer], offset, os.RWF_NOWAIT)]
-    except (OSError, AttributeError, NotImplementedError):
+    except OSError, AttributeError, NotImplementedError:
         return buffer[:0]  # not cached, or the file system or the interpreter lacks RWF_NOWAIT
 
 

@@ -38,7 +38,7 @@ async def relay(segment: Segment, writer: BodyWriter, count: int) -> None:
                 return
             with suppress(BlockingIOError):
                 await _forward(source, writer, room)
-    except (OSError, trio.ClosedResourceError):
+    except OSError, trio.ClosedResourceError:
         pass  # the caller finds out why the segment ended early
     finally:
         with suppress(OSError):  # closed

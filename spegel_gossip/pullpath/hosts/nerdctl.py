@@ -216,7 +216,7 @@ def _read(directory: Path, seen: Mapping[Path, Folder] | None) -> dict[Path, Fol
         folders = read_folders(directory) if seen is None else seen
         # A link's target may exist on the node, and merely not be mounted.
         links = [path for path in directory.iterdir() if is_symlink(path)] if is_in_pod() else []
-    except (OSError, ConfigError):
+    except OSError, ConfigError:
         return {}
     return {path: read_through_links(path) for path in links} | {
         path: read_through_links(path) if folder.skip_reason else folder

@@ -105,7 +105,7 @@ def _document(content: bytes) -> dict[str, Any]:
 
 
 def needs_toml_1_1(content: bytes) -> bool:
-    """Return whether a file uses TOML 1.1. A failure to parse it would show that only before Python 3.15."""
+    """Return whether a file uses TOML 1.1. `tomllib` reads that version too, so it cannot tell."""
     text = decode_hosts(content).text
     return _as_strict_toml(text) != "".join(_tokens(text))
 
@@ -118,7 +118,7 @@ def _tokens(text: str) -> Iterator[str]:
 
 
 def _as_strict_toml(text: str) -> str:
-    """Return the text in TOML 1.0, which every Python reads.
+    """Return the text in TOML 1.0.
 
     containerd 2.4 reads TOML 1.1, in which an inline table may span lines and end with a comma, and a string
     has two more escapes.

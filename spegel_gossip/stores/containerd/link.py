@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
 
 import trio
 
@@ -15,8 +14,6 @@ from spegel_gossip.util.resources import run_in_thread
 
 MAX_CALLS = 8
 """The maximum number of concurrent gRPC calls. Calls are short, so more threads would not help."""
-
-T = TypeVar("T")
 
 
 class ContainerdLink:
@@ -63,7 +60,7 @@ class ContainerdLink:
             self._service.close()
             self._service = None
 
-    async def call(self, function: Callable[[ContainerdService], T]) -> T:
+    async def call[T](self, function: Callable[[ContainerdService], T]) -> T:
         """Call containerd in a worker thread.
 
         Raises:
@@ -73,7 +70,7 @@ class ContainerdLink:
             raise ContentStoreUnavailableError(self._reason)
         return await self.run(function, self._service)
 
-    async def run(self, function: Callable[..., T], *args: object) -> T:
+    async def run[T](self, function: Callable[..., T], *args: object) -> T:
         """Run a blocking function in a worker thread. The number of threads is limited.
 
         If the calling task is cancelled, it stops waiting at once. The thread keeps running until the

@@ -14,7 +14,6 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeVar
 
 import structlog
 import trio
@@ -40,7 +39,6 @@ from spegel_gossip.util.wakeups import Alarm
 
 log = structlog.get_logger(__name__)
 
-T = TypeVar("T")
 
 MAX_PENDING = 4_096
 """Maximum number of blobs and images queued to be looked up in containerd.
@@ -384,7 +382,7 @@ class ContainerdWatcher:
             )
         )
 
-    async def _read_content(self, call: Callable[[ContentReader], T]) -> T:
+    async def _read_content[T](self, call: Callable[[ContentReader], T]) -> T:
         root = self.disk.root
         return await self.link.call(lambda service: call(ContentReader(service, root)))
 

@@ -92,7 +92,7 @@ def _collect_ingests(layout: LayoutDirectory, before: float) -> tuple[list[Diges
         digests = [] if digest is None else [digest]
         try:
             lock = lock_directory(path)
-        except (LockedError, FileNotFoundError, NotADirectoryError):
+        except LockedError, FileNotFoundError, NotADirectoryError:
             kept.extend(digests)
             continue
         try:
@@ -151,6 +151,6 @@ def _children(layout: LayoutDirectory, digest: Digest, size: int) -> tuple[Diges
             if head != b"{" and not head.isspace():
                 return ()
             manifest = parse_manifest_untrusted(head + file.read(MAX_MANIFEST_BYTES))
-    except (InvalidManifestError, FileNotFoundError):
+    except InvalidManifestError, FileNotFoundError:
         return ()
     return tuple(child.digest for child in manifest.children)

@@ -20,7 +20,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import trio
 
@@ -32,8 +31,6 @@ from spegel_gossip.stores.layout.index import MAX_INDEX_BYTES, ImageIndex, Inval
 from spegel_gossip.util.durable import replace_file, sync_directory
 from spegel_gossip.util.paths import exists, is_dir, is_file
 from spegel_gossip.util.resources import run_in_thread
-
-T = TypeVar("T")
 
 LOCK_POLL_INTERVAL = 0.02
 """Seconds between attempts to take a directory lock. Polling is used because flock cannot be cancelled."""
@@ -197,7 +194,7 @@ class LayoutDirectory:
         """Return a blob's size if its file is read-only, which marks it as verified, or else None."""
         try:
             status = Path(self.content.blob_path(digest)).stat()
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
         return None if status.st_mode & _WRITE_BITS else status.st_size
 
@@ -218,7 +215,7 @@ class LayoutDirectory:
                 with suppress(OSError):
                     os.fchmod(file.fileno(), mode & ~_WRITE_BITS if is_valid else mode | stat.S_IWUSR)
                 return status.st_size if is_valid else None
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
 
     def valid_size(self, digest: Digest, total: int = 0) -> int | None:
@@ -290,7 +287,7 @@ def lock_directory(path: Path, *, is_shared: bool = False) -> int:
         fcntl.flock(descriptor, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
         # The previous holder may have removed the directory, which makes the lock worthless.
         is_acquired = os.path.samestat(path.stat(), os.fstat(descriptor))
-    except (BlockingIOError, FileNotFoundError):
+    except BlockingIOError, FileNotFoundError:
         is_acquired = False
     except BaseException:
         os.close(descriptor)
@@ -318,7 +315,7 @@ def remove_ingest(path: Path) -> None:
     path.rmdir()
 
 
-async def in_thread(work: Callable[[], T], where: str | Path = "the image layout") -> T:
+async def in_thread[T](work: Callable[[], T], where: str | Path = "the image layout") -> T:
     """Run disk I/O in a worker thread. Once started, it completes even if the task is cancelled.
 
     Raises:
@@ -332,7 +329,7 @@ async def in_thread(work: Callable[[], T], where: str | Path = "the image layout
         ) from exc
 
 
-async def retry_while_locked(work: Callable[[], T], where: str | Path = "the image layout") -> T:
+async def retry_while_locked[T](work: Callable[[], T], where: str | Path = "the image layout") -> T:
     """Run `work` in a worker thread, retrying for as long as it raises `LockedError`."""
     while True:
         try:

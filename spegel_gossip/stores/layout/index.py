@@ -203,5 +203,5 @@ def _read(entry: NamedEntry, content: ContentRoot) -> Manifest | None:
         return None
     try:
         return parse_manifest_untrusted(content.read_manifest(entry.target.digest))
-    except (InvalidManifestError, ContentStoreError):
+    except InvalidManifestError, ContentStoreError:
         return None

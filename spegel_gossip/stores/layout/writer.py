@@ -30,7 +30,6 @@ from spegel_gossip.stores.layout.directory import (
     HASH_CHUNK_BYTES,
     LayoutDirectory,
     LockedError,
-    T,
     in_thread,
     lock_directory,
     locked,
@@ -120,7 +119,7 @@ class LayoutWriter:
         """
         return await self._run(partial(collect, self._layout, before=self._clock() - grace))
 
-    async def _run(self, work: Callable[[], T]) -> T:
+    async def _run[T](self, work: Callable[[], T]) -> T:
         return await retry_while_locked(work, self._layout.path)
 
 

@@ -132,7 +132,7 @@ class SmallDisk:
         self._containerd = containerd
         self._path = str(containerd.content)
 
-    def __enter__(self) -> "SmallDisk":
+    def __enter__(self) -> SmallDisk:
         self._containerd.delete()
         self._containerd.content.mkdir(parents=True)
         run("mount", "-t", "tmpfs", "-o", f"size={FULL_DISK_MIB}m", "spegel-gossip-test", self._path)

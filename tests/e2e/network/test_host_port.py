@@ -101,7 +101,7 @@ def read(client, address, path, *, port=MIRROR_PORT):
             connection.request("GET", path, headers={"Host": LOOPBACK})
             response = connection.getresponse()
             return len(response.read()) if response.status == 200 else None
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return None
 
 

@@ -23,9 +23,9 @@ ADVERTISE_AGAIN = 1.0
 class Connection:
     """A stream or a link from a source to a reader."""
 
-    reader: "SimMirror"
-    source: "SimMirror"
-    response: "Response"
+    reader: SimMirror
+    source: SimMirror
+    response: Response
     heard_at: float
     link: Link | None = None
     upload: PieceUpload = field(default_factory=PieceUpload)

@@ -106,7 +106,7 @@ class ScriptedRegistry:
                 for start in range(0, len(content), 1 if response.pause else len(content)):
                     await stream.send_all(content[start : start + 1] if response.pause else content)
                     await trio.sleep(response.pause)
-            except (trio.BrokenResourceError, h11.RemoteProtocolError):
+            except trio.BrokenResourceError, h11.RemoteProtocolError:
                 return
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TypeAlias
 
 import pytest
 
@@ -23,10 +22,10 @@ for_each_ending = pytest.mark.parametrize(
 )
 """Runs a test with each way in which a response can end. Only a stall needs short timeouts."""
 
-Blob: TypeAlias = Callable[[int], bytes]
-ServeStore: TypeAlias = Callable[[str, ContentStore], Awaitable[Peer]]
-ScriptHolder: TypeAlias = Callable[[str, Callable[[str], RawAnswer | None]], ScriptedHolder]
-Consume: TypeAlias = Callable[[BlobStream], Awaitable[tuple[Delivery, bytes]]]
+type Blob = Callable[[int], bytes]
+type ServeStore = Callable[[str, ContentStore], Awaitable[Peer]]
+type ScriptHolder = Callable[[str, Callable[[str], RawAnswer | None]], ScriptedHolder]
+type Consume = Callable[[BlobStream], Awaitable[tuple[Delivery, bytes]]]
 
 
 def holding(data: bytes) -> MemoryStore:

@@ -79,7 +79,7 @@ class LoneResolver:
         """Send the first request of a pull."""
         try:
             await self.resolver.resolve(name, self.manifests, may_hang=may_hang, login=login)
-        except (DeferredToRegistryError, RegistryDownError):
+        except DeferredToRegistryError, RegistryDownError:
             return False
         return True
 

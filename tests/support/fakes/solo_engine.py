@@ -5,7 +5,6 @@ from __future__ import annotations
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TypeVar
 
 from fakes.push_pull import decode_push_pull
 from fakes.swim_values import address_of, make_claim, make_record
@@ -18,8 +17,6 @@ from spegel_gossip.swim.events import MembershipEvent
 from spegel_gossip.swim.member import MemberRecord, MemberState
 from spegel_gossip.swim.messages import BucketClaims, BucketHashes, Message
 from spegel_gossip.swim.outbox import Datagram, Stream
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +75,7 @@ class SoloEngine:
             self.drain()
         self.now = when
 
-    def run_until_sent(self, kind: type[T], *, within: float = 60.0) -> tuple[Sent, T]:
+    def run_until_sent[T](self, kind: type[T], *, within: float = 60.0) -> tuple[Sent, T]:
         """Advance time until the engine sends a message of this kind."""
         limit, seen = self.now + within, len(self.sent)
         while not (found := [one for one in self.sent[seen:] if isinstance(one.message, kind)]):
@@ -111,7 +108,7 @@ class SoloEngine:
         self.drain_gossip()
         self.sent, self.datagrams, self.streams, self.events = [], [], [], []
 
-    def messages_to(self, target: str, kind: type[T]) -> list[T]:
+    def messages_to[T](self, target: str, kind: type[T]) -> list[T]:
         """Return the messages of a kind sent to a member."""
         return [one.message for one in self.sent if one.target == target and isinstance(one.message, kind)]
 

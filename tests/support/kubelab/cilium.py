@@ -114,7 +114,7 @@ class CiliumNode(KubeadmNode):
                 connection.request("GET", "/v1/endpoint")
                 response = connection.getresponse()
                 body = response.read()
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 return []
         return list(json.loads(body)) if response.status == http.client.OK else []
 

@@ -88,7 +88,7 @@ class KubeNode(ABC):
         return f"{self.namespace.host}:{API_PORT}"
 
     def prepare(
-        self, settings: NodeSettings, *, joins: "KubeNode | None", dns: str | None, files: Mapping[Path, str]
+        self, settings: NodeSettings, *, joins: KubeNode | None, dns: str | None, files: Mapping[Path, str]
     ) -> None:
         """Create the node's disk and configuration without starting anything.
 
@@ -121,7 +121,7 @@ class KubeNode(ABC):
     def _network_files(self) -> dict[Path, str]:
         return {Path("/etc/cni/net.d/10-lab.conflist"): _cni_config(self.pods)}
 
-    def begin_network(self, server: "KubeNode") -> None:  # noqa: B027 - the bridge has no daemon
+    def begin_network(self, server: KubeNode) -> None:  # noqa: B027 - the bridge has no daemon
         """Start the network plugin's daemons, after `finish_start`."""
 
     def wait_network(self) -> None:  # noqa: B027 - the bridge has no daemon
@@ -135,7 +135,7 @@ class KubeNode(ABC):
         """Return the platform's programs, by name."""
 
     @abstractmethod
-    def _configuration(self, joins: "KubeNode | None", dns: str | None) -> dict[Path, str]:
+    def _configuration(self, joins: KubeNode | None, dns: str | None) -> dict[Path, str]:
         """Return the content of the platform's configuration files, by path."""
 
     @abstractmethod

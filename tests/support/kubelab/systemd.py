@@ -14,6 +14,7 @@ from kubelab.cluster import ROOT
 from kubelab.machine import BIN, Machine
 from kubelab.node import KubeNode
 from lab.built import image_archive
+from lab.process import BASE_PYTHON
 
 LABEL = "spegel-gossip/systemd=true"
 UNIT = "spegel-gossip.service"
@@ -79,9 +80,9 @@ def unit_property(node: KubeNode, name: str) -> str:
 def _install_program(machine: Machine) -> None:
     """Create the virtual environment. Its packages come from the image, because pip has no network here."""
     top = PROGRAM.parents[1]
-    machine.run("python3.11", "-m", "venv", "--without-pip", str(top))
-    site = machine.path(top / "lib/python3.11/site-packages")
-    unpack = ["tar", "-xzC", site, "--strip-components=5", "usr/local/lib/python3.11/dist-packages"]
+    machine.run(BASE_PYTHON, "-m", "venv", "--without-pip", str(top))
+    site = machine.path(top / "lib/python3.15/site-packages")
+    unpack = ["tar", "-xzC", site, "--strip-components=5", "usr/local/lib/python3.15/site-packages"]
     subprocess.run(unpack, input=read_archive(image_archive()).blobs[-1].head, check=True)
     machine.write(PROGRAM, f"#!{top}/bin/python\nfrom spegel_gossip.cli.main import main\n\nmain()\n")
     machine.path(PROGRAM).chmod(0o755)

@@ -41,7 +41,7 @@ class Blob:
     size: int
 
     @staticmethod
-    def of(media_type: str, content: bytes) -> "Blob":
+    def of(media_type: str, content: bytes) -> Blob:
         """Return a blob with the given content and no filler."""
         return Blob(media_type, content, len(content))
 

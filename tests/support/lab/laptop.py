@@ -77,7 +77,7 @@ class Job:
         else:
             os.killpg(self.process.pid, signal.SIGINT)
 
-    def wait(self) -> "Result":
+    def wait(self) -> Result:
         code = self.process.wait(WAIT_TIMEOUT)
         for reader in self._readers:
             reader.join(WAIT_TIMEOUT)

@@ -22,7 +22,7 @@ class LayoutNode:
         self.registry, self.peer, self.status = free_ports(3)
         self.process: Process | None = None
 
-    def start(self, *flags: str, seed: "LayoutNode | None" = None) -> None:
+    def start(self, *flags: str, seed: LayoutNode | None = None) -> None:
         options = [
             "--plaintext",
             "--store=layout",

@@ -52,7 +52,7 @@ class LoopbackRegistry:
             still_possible=self._process.is_running,
         )
 
-    def __enter__(self) -> "LoopbackRegistry":
+    def __enter__(self) -> LoopbackRegistry:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -47,7 +47,7 @@ def _family(address: str) -> socket.AddressFamily:
 class Namespace:
     """A network namespace with one interface, eth0, on the lab's bridge, and its faults."""
 
-    def __init__(self, network: "Network", short_name: str, address: str) -> None:
+    def __init__(self, network: Network, short_name: str, address: str) -> None:
         self.name = f"{network.prefix}-{short_name}"
         self.address = address
         self.files: dict[Path, Path] = {}

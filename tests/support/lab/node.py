@@ -232,7 +232,7 @@ class Node:
         """Return each member's state as this node sees it, or {} if the mirror is unreachable."""
         try:
             return {one["name"]: one["state"] for one in self.admin("/members")["members"]}
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return {}
 
     def live_members(self) -> list[str]:

@@ -7,9 +7,13 @@ order. A child dies with the thread that started it (`setpriv --pdeathsig`), so 
 import os
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+
+BASE_PYTHON = str(Path(sys.base_prefix, "bin/python3").resolve())
+"""The interpreter behind `.venv`. Some tests run it as another user, so it must be outside root's home."""
 
 WAIT_TIMEOUT = 90.0
 """The default timeout in seconds. It is generous because the machine may be busy."""

@@ -28,7 +28,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -37,8 +37,6 @@ from spegel_gossip.stores.containerd.copies import writeback
 from spegel_gossip.stores.containerd.copies.snapshots import SnapshotService, Snapshotter, Usage
 from spegel_gossip.stores.containerd.link import ContainerdLink
 from spegel_gossip.util.resources import run_in_thread
-
-T = TypeVar("T")
 
 WRITEBACK_INTERVAL: Final = 0.5
 """Seconds between the starts of two passes over an unfinished layer, for every thousand of its files."""
@@ -132,7 +130,7 @@ class SnapshotFlush:
             await _on_disk(writeback.flush_file_system, self.file_system)
 
 
-async def _on_disk(function: Callable[..., T], target: Path | int) -> T:
+async def _on_disk[T](function: Callable[..., T], target: Path | int) -> T:
     try:
         return await run_in_thread(function, target, abandon_on_cancel=True)
     except OSError as exc:

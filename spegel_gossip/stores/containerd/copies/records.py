@@ -83,5 +83,5 @@ def decode_spare(record_name: str, label: str) -> ImageRecord | None:
             for manifest, length, wrapper, *_ in entries
         )
         return ImageRecord(record_name, root, float(updated_at), spare_of=str(name), hidden=hidden)
-    except (ValueError, TypeError, OverflowError, RecursionError, SpegelGossipError):
+    except ValueError, TypeError, OverflowError, RecursionError, SpegelGossipError:
         return None

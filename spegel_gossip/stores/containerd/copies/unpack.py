@@ -26,7 +26,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -40,8 +40,6 @@ from spegel_gossip.stores.containerd.copies.flush import SnapshotFlush, watching
 from spegel_gossip.stores.containerd.copies.snapshots import EXTRACTION, SnapshotService, Snapshotter, Usage
 from spegel_gossip.stores.containerd.link import ContainerdLink
 from spegel_gossip.stores.containerd.service import AlreadyExistsError
-
-T = TypeVar("T")
 
 POLL_INTERVAL: Final = 0.1
 """Seconds between checks for a pull while a layer is unpacked."""
@@ -342,7 +340,7 @@ class _Unpacking:
         return True
 
 
-async def _race(*tasks: Callable[[], Awaitable[T]]) -> T:
+async def _race[T](*tasks: Callable[[], Awaitable[T]]) -> T:
     """Return the result of the first task to end, or raise its error."""
     results: list[T] = []
 

@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import pytest
 import trio
@@ -34,10 +33,7 @@ BLOB = BLOBS[0]
 TAG = TagName("docker.io", "library/nginx", "1.27")
 
 
-T = TypeVar("T")
-
-
-async def until(ask: Callable[[], Awaitable[T]]) -> T:
+async def until[T](ask: Callable[[], Awaitable[T]]) -> T:
     """Ask until somebody has it: advertisements are on their way."""
     with trio.fail_after(WAIT_TIMEOUT):
         while True:
