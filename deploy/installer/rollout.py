@@ -212,7 +212,9 @@ def _explain(cluster: Cluster, found: Sequence[Failure]) -> str:
     where = first.node + (f" (failures on other nodes: {others})" if others else "")
     lines = [f"container {first.container} on {where} {first.reason}"]
     uninstall = shlex.join(cluster.helm_argv("uninstall", RELEASE))
-    lines.append(f"Fix this and run the installer again, or back out with: {uninstall}")
+    lines.append("Fix this and run the installer again.")
+    lines.append("To back out of an upgrade, see docs/tasks/upgrade.md#rolling-back.")
+    lines.append(f"To back out of a first install, run: {uninstall}")
     if not first.has_run:
         lines.append("If the mirror has never run in this cluster, add --no-hooks: there is nothing to undo.")
     return "\n".join(lines)
