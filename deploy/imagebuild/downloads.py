@@ -11,6 +11,7 @@ from http import HTTPStatus
 import certifi
 
 from imagebuild import BuildError
+from spegel_gossip.net.certificates import VERIFY_FLAGS, load_system_bundle
 
 TIMEOUT = 60
 RETRY_DELAYS = (1, 4)
@@ -27,8 +28,8 @@ def mirror_url(variable: str, default: str) -> str:
 def fetch(url: str, *, remedy: str) -> bytes | None:
     """Return a file, or None if the server does not have it."""
     tls = ssl.create_default_context()
-    # The default refuses a private CA without a key usage, which apt accepts.
-    tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    tls.verify_flags = VERIFY_FLAGS
+    load_system_bundle(tls)
     # Some builds of Python for macOS have no CA certificates.
     tls.load_verify_locations(certifi.where())
     failure = ""

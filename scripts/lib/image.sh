@@ -33,5 +33,5 @@ prepare_builder() {
 # builder amd64|arm64|lock-debian|lock-conda
 builder() {
     [ -d "$work/build" ] || prepare_builder
-    PYTHONPATH="$root/deploy" "$work/build/bin/python" -m imagebuild "$(mktemp -d "$work/XXXXXX")" "$1"
+    PYTHONPATH="$root/deploy:$root" "$work/build/bin/python" -m imagebuild "$(mktemp -d "$work/XXXXXX")" "$1"
 }

@@ -14,7 +14,7 @@ from pathlib import Path
 import certifi
 
 from spegel_gossip.errors import ConfigError
-from spegel_gossip.net.certificates import VERIFY_FLAGS
+from spegel_gossip.net.certificates import VERIFY_FLAGS, load_system_bundle
 from spegel_gossip.util.paths import exists
 
 AUTHORITIES_ENVVAR = "SSL_CERT_FILE"
@@ -57,7 +57,7 @@ def checked_tls_context(folders: Sequence[Path] = (), ca_files: Sequence[Path] =
     if named:
         # OpenSSL would silently ignore an unreadable file, or a first line with a byte-order mark.
         _load(context, Path(named), f"{AUTHORITIES_ENVVAR}: ")
-    elif not (paths.cafile or paths.capath):
+    elif not (load_system_bundle(context) or paths.cafile or paths.capath):
         # A minimal container has no CA store, so use Mozilla's, which httpx depends on.
         context.load_verify_locations(certifi.where())
     for path in ca_files:

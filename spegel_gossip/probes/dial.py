@@ -17,7 +17,7 @@ import certifi
 import httpcore
 import trio
 
-from spegel_gossip.net.certificates import VERIFY_FLAGS
+from spegel_gossip.net.certificates import CA_BUNDLES, VERIFY_FLAGS
 from spegel_gossip.net.proxies import Proxies, is_loopback
 from spegel_gossip.net.round_trip import round_trip_of
 from spegel_gossip.oci.endpoint import RegistryEndpoint
@@ -37,16 +37,6 @@ _LABEL: Final = r"[\w\x80-\U0010ffff-]{1,63}"
 _ADDRESS: Final = re.compile(
     rf"https?://(?:\[[^\]/]+\]|{_LABEL}(?:\.{_LABEL})*\.?)(?::0*(?P<port>[0-9]{{0,5}}))?(?:/|\Z)"
 )
-
-_CA_BUNDLES: Final = (
-    "etc/ssl/certs/ca-certificates.crt",
-    "etc/pki/tls/certs/ca-bundle.crt",
-    "etc/ssl/ca-bundle.pem",
-    "etc/pki/tls/cacert.pem",
-    "etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
-    "etc/ssl/cert.pem",
-)
-"""The files in which Go programs look for the system's CAs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +71,7 @@ class RuntimeView:
         )
         if not verify or endpoint.skip_verify:
             return _tls_context(None, None, client)
-        bundles = [str(root / name) for root in (self.root, OWN_ROOT) for name in _CA_BUNDLES]
+        bundles = [str(root / name) for root in (self.root, OWN_ROOT) for name in CA_BUNDLES]
         system = next(_read_all([self.environment.get("SSL_CERT_FILE", ""), *bundles, certifi.where()]), "")
         return _tls_context(
             (system, *_read_all(endpoint.ca_files)), self.environment.get("SSL_CERT_DIR"), client

@@ -90,3 +90,14 @@ def test_an_inaccessible_docker_certs_directory_is_skipped(tmp_path: Path) -> No
         assert folders_of("ghcr.io", [str(tmp_path / "certs.d")]) == ()
     finally:
         os.seteuid(0)
+
+
+def test_the_systems_bundle_is_trusted_wherever_pythons_openssl_looks(tmp_path, monkeypatch):
+    (tmp_path / "bundle.crt").write_bytes(authority())
+    monkeypatch.delenv("SSL_CERT_FILE", raising=False)
+    bundles = (tmp_path / "missing.crt", tmp_path / "bundle.crt")
+    monkeypatch.setattr("spegel_gossip.net.certificates.CA_BUNDLES", bundles)
+
+    subjects = [one["subject"] for one in checked_tls_context().get_ca_certs()]
+
+    assert ((("commonName", COMPANY),),) in subjects
