@@ -10,7 +10,7 @@ import trio.testing
 
 from integration.routing.lookup.nodes import until_true
 from integration.transfer.swarms import PATIENT, hold, join
-from spegel_gossip.interfaces.keys import pack_key
+from spegel_gossip.interfaces.keys import RepositoryBlob, pack_key
 from spegel_gossip.interfaces.routing import FetchLeasedError
 from spegel_gossip.interfaces.transfer import SlotYieldedError
 from spegel_gossip.oci.digest import Digest
@@ -188,6 +188,28 @@ async def test_a_request_ends_when_its_pull_is_cancelled(nodes, running, blob):
         await download.next_segment(offset)
     await download.aclose(delivered=offset)
     assert second.swarm.engine.leases() == []
+
+
+async def test_a_lease_ends_when_another_repositorys_pull_takes_the_download_over(nodes, running, blob):
+    """The store does not report the first pull's failure if the second pull follows at once."""
+    members = first, second = await join(nodes, running, "a", "b")
+    digest = Digest.of(blob(SIZE))
+    tenants, private = (RepositoryBlob(f"r.test/{name}", digest) for name in ("tenant", "payments"))
+    for member in members:
+        member.store.begin_ingest(digest, total=SIZE)
+    for key in (tenants, private):
+        with pytest.raises(FetchLeasedError):
+            await first.fetcher.open(key)
+
+    def leased():
+        rollouts = [one for member in members for one in member.swarm.engine.owner.rollouts.values()]
+        return {one.key for one in rollouts if one.downloading()}
+
+    await until_true(lambda: leased() == {pack_key(private)})
+
+    assert [member.swarm.engine.owner.counts["lost_silent"] for member in members] == [0, 0]
+    with pytest.raises(FetchLeasedError):
+        await second.fetcher.open(tenants)
 
 
 async def test_a_corrupt_copy_costs_the_cluster_one_pull(nodes, running, blob, in_pieces):
