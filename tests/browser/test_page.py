@@ -16,6 +16,7 @@ from browser.scenes import HOSTILE_NAME, LONG_NAME
 from browser.webdriver import ENTER, TAB, Browser, chromium
 from lab.ports import free_port
 from lab.process import wait_until
+from lab.urls import read_url
 from spegel_gossip.diagnostics.status.app import MAX_VIEWERS
 
 TESTS = Path(__file__).parents[1]
@@ -85,10 +86,10 @@ class Stage:
 
     def answers(self) -> bool:
         try:
-            with urllib.request.urlopen(f"http://127.0.0.1:{self.port}/livez", timeout=1):
-                return True
+            read_url(f"http://127.0.0.1:{self.port}/livez", timeout=1)
         except OSError:
             return False
+        return True
 
     def text(self, id_: str) -> str:
         return self.browser.text(id_)

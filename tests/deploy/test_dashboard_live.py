@@ -8,7 +8,6 @@ import random
 import signal
 import tempfile
 import time
-import urllib.request
 from contextlib import closing, suppress
 from http.client import HTTPConnection
 from pathlib import Path
@@ -20,6 +19,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from deploy.grafana import Grafana
 from deploy.prometheus import running_prometheus
 from lab.process import wait_until
+from lab.urls import read_url
 from spegel_gossip.cli.demo.cluster import Cluster
 from spegel_gossip.cli.demo.image import make_image
 from spegel_gossip.oci.reference import Reference, TagName
@@ -31,8 +31,7 @@ UNFORESEEN = ("spegel_gossip_transfer_zone_bytes", "spegel_gossip_wire_")
 
 
 def get(node, path):
-    with urllib.request.urlopen(f"http://{node.addresses.status}{path}", timeout=30) as response:
-        return response.read().decode()
+    return read_url(f"http://{node.addresses.status}{path}").decode()
 
 
 class Scene:

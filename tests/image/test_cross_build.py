@@ -4,7 +4,6 @@ import os
 import shutil
 import subprocess
 import tempfile
-import urllib.request
 from pathlib import Path
 
 import pytest
@@ -14,6 +13,7 @@ from kubelab.archives import read_archive
 from lab.absent import not_run
 from lab.ports import free_port
 from lab.process import BASE_PYTHON, Process, run, wait_until
+from lab.urls import read_url
 
 pytestmark = [pytest.mark.matrix, pytest.mark.timeout(1800)]
 
@@ -52,8 +52,7 @@ def test_an_ordinary_user_builds_an_arm64_image_that_runs(archive, tmp_path, req
     def serves_a_layer():
         url = f"http://127.0.0.1:{port}/v2/spegel-gossip/spegel-gossip/blobs/{layers[0].digest}"
         try:
-            with urllib.request.urlopen(url) as response:
-                return response.read() == layers[0].head
+            return read_url(url) == layers[0].head
         except OSError:
             return False
 

@@ -1,13 +1,12 @@
 """Runs the first node of a cluster, whose only seed is itself."""
 
 import json
-import urllib.error
-import urllib.request
 from pathlib import Path
 
 from lab.node import PROGRAM
 from lab.ports import free_ports
 from lab.process import Process, wait_until
+from lab.urls import read_url
 
 
 def test_the_first_node_is_its_own_seed_and_reports_no_problems(tmp_path: Path) -> None:
@@ -18,16 +17,12 @@ def test_the_first_node_is_its_own_seed_and_reports_no_problems(tmp_path: Path) 
     log = tmp_path / "node.log"
 
     def ask(path: str) -> bytes:
-        with urllib.request.urlopen(f"http://127.0.0.1:{status}/{path}", timeout=30) as response:
-            return response.read()
+        return read_url(f"http://127.0.0.1:{status}/{path}")
 
     def level_of_seeds() -> str | None:
         try:
             ask("readyz")  # 503 until every listener is open
             findings = json.loads(ask("api/findings.json"))["findings"]
-        except urllib.error.HTTPError as refusal:
-            refusal.close()
-            return None
         except OSError:
             return None  # not up yet
         return next((one["level"] for one in findings if one["check"] == "seeds"), None)
