@@ -347,7 +347,9 @@ class Pull:
             return
         lease, in_transit, holders = self.trial
         # A trial that takes far longer for one write than the peers would must not keep the others waiting.
-        write_seconds = self._estimate.rates(now).latency + STEP_BYTES / max(1.0, self._peers.mean())
+        write_seconds = self._estimate.rates(now).latency + STEP_BYTES / max(
+            1.0, WIN_RATIO * self._peers.mean()
+        )
         timeout = min(PATIENCE, TRIAL_GRACE + write_seconds)
         is_silent = now >= max(lease.queued_at, lease.written_at) + timeout
         is_over = lease.rates is not None or is_silent or not lease.is_unfinished
