@@ -244,7 +244,7 @@ resources:
     memory: 96Mi
   limits:
     # -- The mirror's memory limit. Raise it if a node holds more than 1,000 images (docs/tasks/resources.md#memory).
-    memory: 352Mi
+    memory: 384Mi
 # -- How many earlier revisions of the DaemonSet are kept for a rollback.
 revisionHistoryLimit: 10
 # -- How long a new pod must be ready before the rollout continues.

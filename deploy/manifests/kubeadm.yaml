@@ -175,7 +175,7 @@ spec:
               value: "true"
           resources:
             limits:
-              memory: 352Mi
+              memory: 384Mi
             requests:
               cpu: 100m
               memory: 96Mi
@@ -286,7 +286,7 @@ spec:
             failureThreshold: 6
           resources:
             limits:
-              memory: 352Mi
+              memory: 384Mi
             requests:
               cpu: 100m
               memory: 96Mi

@@ -232,7 +232,7 @@ spec:
             failureThreshold: 6
           resources:
             limits:
-              memory: 352Mi
+              memory: 384Mi
             requests:
               cpu: 100m
               memory: 96Mi

@@ -99,4 +99,4 @@ def test_helm_4_names_each_edit_and_the_user_keeps_one_and_drops_another(cluster
 
     for pod in release.pods().values():
         resources = pod["spec"]["containers"][0]["resources"]
-        assert (resources["requests"]["cpu"], resources["limits"]["memory"]) == ("1", "352Mi")
+        assert (resources["requests"]["cpu"], resources["limits"]["memory"]) == ("1", "384Mi")
