@@ -48,6 +48,7 @@ class Clock(trio.abc.Clock, trio.abc.Instrument):
         with ExitStack() as stack:
             stack.enter_context(self._epoll)
             stack.enter_context(mock.patch.object(scheduler, "_ALLOW_DETERMINISTIC_SCHEDULING", True))
+            stack.enter_context(_ordered_by_age())
             stack.enter_context(mock.patch.object(trio.to_thread, "run_sync", _run_thread))
             stack.enter_context(mock.patch.object(trio.from_thread, "check_cancelled", return_value=None))
             return trio.run(main, clock=self, instruments=[self])
@@ -101,6 +102,40 @@ class Clock(trio.abc.Clock, trio.abc.Instrument):
 
     def resume(self, tasks):
         self._runnable.extend(tasks)
+
+
+class _OrderedSet(dict):
+    add, remove = dict.setdefault, dict.pop
+
+
+@contextmanager
+def _ordered_by_age():
+    """Make trio wake tasks in an order that does not depend on memory addresses, which differ in each run.
+
+    The order matters under a CPU limit, because the first tasks use up the quota.
+    """
+    first_task, deadlines = [], itertools.count()
+    finish_status = scheduler.CancelStatus.__attrs_post_init__
+
+    def hash_of(task):
+        if not first_task:
+            first_task.append(task._counter)
+        return task._counter - first_task[0]
+
+    def keep_nested_scopes_in_order(status):
+        status._children = _OrderedSet()
+        finish_status(status)
+
+    def number_deadline(_scope):
+        """Replace `id`, with which trio breaks a tie between deadlines."""
+        return next(deadlines)
+
+    with (
+        mock.patch.object(scheduler.Task, "__hash__", hash_of),
+        mock.patch.object(scheduler.CancelStatus, "__attrs_post_init__", keep_nested_scopes_in_order),
+        mock.patch.object(scheduler, "id", number_deadline, create=True),
+    ):
+        yield
 
 
 class Process:
