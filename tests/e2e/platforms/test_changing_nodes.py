@@ -56,11 +56,21 @@ def test_a_script_that_writes_only_missing_files_keeps_its_ca(lab, boot):
     assert herd_copies(lab, nodes, HOST) == 1
 
 
+def remove(path):
+    """Remove a directory, although the mirror may restore its files meanwhile."""
+
+    def is_removed():
+        shutil.rmtree(path, ignore_errors=True)
+        return not path.exists()
+
+    wait_until(is_removed, what=f"{path} to be removed")
+
+
 def rewrite(path):
     """Remove a directory, and write its files again, other than the mirror's."""
     saved = path.with_name("saved")
     shutil.copytree(path, saved, ignore=shutil.ignore_patterns("_default", "certs.d:", "*.sock*"))
-    shutil.rmtree(path)
+    remove(path)
     saved.rename(path)
 
 
@@ -82,11 +92,11 @@ def relink(path):
         matrix("chart", CERTS, rewrite),
         matrix("chart", CERTS, move),
         matrix("chart", CERTS, relink),
-        matrix("chart", CERTS, shutil.rmtree),
+        matrix("chart", CERTS, remove),
         matrix("chart", DOCKER_CERTS, rewrite),
-        matrix("chart", "/var/lib/spegel-gossip", shutil.rmtree),
-        matrix("chart", "/run/containerd", shutil.rmtree),
-        matrix("chart", "/var/lib/containerd", shutil.rmtree),
+        matrix("chart", "/var/lib/spegel-gossip", remove),
+        matrix("chart", "/run/containerd", remove),
+        matrix("chart", "/var/lib/containerd", remove),
         matrix("k3s", "/var/lib/rancher/k3s/agent/etc", rewrite),
     ],
 )
