@@ -49,10 +49,10 @@ def newest(architecture: str, names: Collection[str], work: Path) -> list[Packag
 
 def download(locked: Iterable[Package]) -> dict[str, bytes]:
     """Return the files of the locked packages, by name."""
-    files = {}
+    files, url = {}, channel()
     for package in locked:
-        if (content := fetch(f"{channel()}/{package.path}", remedy=REMEDY)) is None:
-            raise BuildError(f"{channel()} does not have {package.path}. {REMEDY}")
+        if (content := fetch(f"{url}/{package.path}", remedy=REMEDY)) is None:
+            raise BuildError(f"{url} does not have {package.path}. {REMEDY}")
         check_hash(package, content, lock=LOCK, remedy=REMEDY)
         files[package.name] = content
     return files

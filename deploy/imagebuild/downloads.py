@@ -6,6 +6,7 @@ import ssl
 import time
 import urllib.error
 import urllib.request
+from functools import cache
 from http import HTTPStatus
 
 import certifi
@@ -25,18 +26,23 @@ def mirror_url(variable: str, default: str) -> str:
     return url
 
 
-def fetch(url: str, *, remedy: str) -> bytes | None:
-    """Return a file, or None if the server does not have it."""
+@cache
+def _tls_context() -> ssl.SSLContext:
     tls = ssl.create_default_context()
     tls.verify_flags = VERIFY_FLAGS
     load_system_bundle(tls)
     # Some builds of Python for macOS have no CA certificates.
     tls.load_verify_locations(certifi.where())
+    return tls
+
+
+def fetch(url: str, *, remedy: str) -> bytes | None:
+    """Return a file, or None if the server does not have it."""
     failure = ""
     for delay in (0, *RETRY_DELAYS):
         time.sleep(delay)  # noqa: TID251 - the build has no event loop
         try:
-            with urllib.request.urlopen(url, timeout=TIMEOUT, context=tls) as response:  # noqa: S310
+            with urllib.request.urlopen(url, timeout=TIMEOUT, context=_tls_context()) as response:  # noqa: S310
                 return bytes(response.read())
         except urllib.error.HTTPError as exc:
             exc.close()
