@@ -23,9 +23,9 @@ CA_BUNDLES: Final = (
 
 
 def load_system_bundle(context: ssl.SSLContext) -> bool:
-    """Trust the system's CAs, and return whether it has any.
+    """Trust the system's CAs, and return whether the system has a bundle of CAs.
 
-    A Python with its own OpenSSL, such as conda-forge's, does not load them by default.
+    A Python with its own OpenSSL, such as conda-forge's, does not load that bundle by default.
     """
     for name in CA_BUNDLES:
         with suppress(OSError):

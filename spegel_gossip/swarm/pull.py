@@ -33,7 +33,7 @@ WIN_RATIO: Final = 2.0
 """How many times faster than the peers a trial must be."""
 
 TRIAL_GRACE: Final = 3.0
-"""Seconds by which a write of a trial may take longer than a write of the peers' bytes."""
+"""Seconds by which a write of a trial may take longer than a write at the rate that would win."""
 
 RETRY_BACKOFF: Final = 2.0
 """After a lost trial, a pull's time of reading from peers must grow by this factor before its next trial."""
@@ -346,10 +346,9 @@ class Pull:
         if self.trial is None:
             return
         lease, in_transit, holders = self.trial
-        # A trial that takes far longer for one write than the peers would must not keep the others waiting.
-        write_seconds = self._estimate.rates(now).latency + STEP_BYTES / max(
-            1.0, WIN_RATIO * self._peers.mean()
-        )
+        # A trial whose next write is too late for a win must not keep the other pulls waiting for a turn.
+        winning_rate = max(1.0, WIN_RATIO * self._peers.mean())
+        write_seconds = self._estimate.rates(now).latency + STEP_BYTES / winning_rate
         timeout = min(PATIENCE, TRIAL_GRACE + write_seconds)
         is_silent = now >= max(lease.queued_at, lease.written_at) + timeout
         is_over = lease.rates is not None or is_silent or not lease.is_unfinished

@@ -105,7 +105,7 @@ def _document(content: bytes) -> dict[str, Any]:
 
 
 def needs_toml_1_1(content: bytes) -> bool:
-    """Return whether a file uses TOML 1.1. `tomllib` reads that version too, so it cannot tell."""
+    """Return whether a file uses TOML 1.1. `tomllib` cannot tell, because it reads both versions."""
     text = decode_hosts(content).text
     return _as_strict_toml(text) != "".join(_tokens(text))
 
