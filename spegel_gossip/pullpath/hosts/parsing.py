@@ -21,7 +21,7 @@ from spegel_gossip.util.textfiles import QUOTED, TextFileError, TomlLimitError, 
 _CAPABILITIES: Final = ("pull", "resolve", "push", "referrers")
 
 _TOKEN: Final = re.compile(rf"{QUOTED.pattern} | \w+ | .", QUOTED.flags)
-_ESCAPE: Final = re.compile(r"\\(?:(e)|x([0-9a-fA-F]{2})|.)", re.DOTALL)
+_ESCAPE: Final = re.compile(r"\\(.)", re.DOTALL)
 
 _AUTHORITY: Final = re.compile(r"[^:/?#]+://(?:[^/?#]*@)?([^/?#]*)")
 _GO_HOST: Final = re.compile(r"(?:\[[^\]]+\]|[^\x00-\x20\x7f\[\]\\^`{|}:]*)(?::[0-9]*)?")
@@ -93,7 +93,7 @@ def _with_scheme(url: str) -> str:
 def _document(content: bytes) -> dict[str, Any]:
     decoded = decode_hosts(content)
     try:
-        document = parse_toml(_as_strict_toml(decoded.text))
+        document = parse_toml(_without_comments(decoded.text))
         if decoded.is_utf8 and isinstance(document.get("host", {}), dict):
             return document
     except TomlLimitError as exc:
@@ -105,45 +105,28 @@ def _document(content: bytes) -> dict[str, Any]:
 
 
 def needs_toml_1_1(content: bytes) -> bool:
-    """Return whether a file uses TOML 1.1. `tomllib` cannot tell, because it reads both versions."""
-    text = decode_hosts(content).text
-    return _as_strict_toml(text) != "".join(_tokens(text))
+    """Return whether a parsed file uses TOML 1.1. `tomllib` cannot tell, because it reads both versions.
 
-
-def _tokens(text: str) -> Iterator[str]:
-    """Skip comments, in which containerd 1.6 allows any character. It also allows a lone carriage return."""
-    for found in _TOKEN.finditer(re.sub(r"\r\n?", "\n", text)):
-        if not found[0].startswith("#"):
-            yield found[0]
-
-
-def _as_strict_toml(text: str) -> str:
-    """Return the text in TOML 1.0.
-
-    containerd 2.4 reads TOML 1.1, in which an inline table may span lines and end with a comma, and a string
-    has two more escapes.
+    In TOML 1.1, an inline table may span lines and end with a comma, and a string has two more escapes.
     """
-    parts: list[str] = []
     brackets: list[str] = []
-    last_written = -1
-    for part in _tokens(text):
-        if brackets[-1:] == ["{"] and part == "\n":
-            continue
+    previous = ""
+    for part in _TOKEN.findall(_without_comments(decode_hosts(content).text)):
+        if brackets[-1:] == ["{"] and (part == "\n" or previous + part == ",}"):
+            return True
+        if part.startswith('"') and not {"e", "x"}.isdisjoint(_ESCAPE.findall(part)):
+            return True
         if part in {"[", "{"}:
             brackets.append(part)
-        elif part in {"]", "}"} and brackets:
+        elif part in {"]", "}"}:
             brackets.pop()
-        if part == "}" and parts and parts[last_written] == ",":
-            del parts[last_written]
-        if not part.isspace():
-            last_written = len(parts)
-        parts.append(_ESCAPE.sub(_strict_escape, part) if part.startswith('"') else part)
-    return "".join(parts)
+        previous = part.strip() or previous
+    return False
 
 
-def _strict_escape(escape: re.Match[str]) -> str:
-    code = "1b" if escape[1] else escape[2]
-    return f"\\u00{code}" if code else escape[0]
+def _without_comments(text: str) -> str:
+    """Containerd 1.6 allows any character in a comment. It also allows a lone carriage return."""
+    return QUOTED.sub(lambda found: "" if found[0][0] == "#" else found[0], re.sub(r"\r\n?", "\n", text))
 
 
 def _is_strings(value: object) -> bool:
@@ -203,7 +186,7 @@ def _is_duration(value: object) -> bool:
 
 def host_tables(content: bytes) -> list[str]:
     """Return the hosts of a parsed file that have a table header. containerd 2.x ignores the others."""
-    tables = find_tables(_as_strict_toml(decode_hosts(content).text))
+    tables = find_tables(_without_comments(decode_hosts(content).text))
     return [*dict.fromkeys(table.host for table in tables if table.host is not None)]
 
 

@@ -160,6 +160,15 @@ def test_syntax_that_only_some_containerds_accept_is_read_with_a_warning(tmp_pat
     assert "some releases of containerd ignore it" in finding.summary
 
 
+@pytest.mark.parametrize(
+    "header",
+    ['{ a = [\n  "1",  # {\n] }', '{ a = "\\\\x31,}" }', "{ a = '\\e' }", '{ a = """\n1""" }', "{}  # ,}"],
+)
+def test_toml_1_0_that_resembles_1_1_gets_no_warning(tmp_path, header):
+    assert endpoints_in(tmp_path, f"header = {header}\n{OURS}")
+    assert check_syntax([tmp_path], MIRROR) is None
+
+
 def test_a_byte_order_mark_is_read_as_by_containerd_1(tmp_path):
     assert endpoints_in(tmp_path, '\ufeffserver = "other.test"') == [
         RegistryEndpoint("https://other.test/v2")
