@@ -221,9 +221,6 @@ def _with_context(answer: Answer, evidence: Evidence, probe: Json | None) -> Ans
         answer = _adding(answer, f"a later attempt began {age} ago, and is still downloading")
     if evidence.pull.is_sandbox and answer.remedy:
         answer = _advising(answer, "containerd's configuration on the node names this sandbox image")
-    if refusal := mirror.refusal:
-        answer = _adding(answer, f"the mirror did not serve the cluster's copy, because {refusal['why']}")
-        answer = _advising(answer, refusal["remedy"])
     # A declared outage can open the image to every pod, so it is no remedy for a pod that may lack a login.
     is_download = error.is_resolved and error.phase is not Phase.UNPACK
     is_outage = answer.cause in _OUTAGES and not is_download

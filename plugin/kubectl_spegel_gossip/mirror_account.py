@@ -55,11 +55,6 @@ class MirrorAccount:
         return next((one for one in decisions if one.get("remedy")), None)
 
     @property
-    def refusal(self) -> Json | None:
-        """The decision, if only the resolve policy has kept the cluster from serving the last pull."""
-        return self.resolution if self.resolution.keys() >= {"remedy", "cover_remedy"} else None
-
-    @property
     def holders(self) -> list[str]:
         """The nodes that have all of the image."""
         of_parts = [

@@ -289,8 +289,9 @@ def test_the_remedy_for_cover_is_given_only_if_the_policy_has_refused_the_pull(w
 
     found = why_failed(response(503), probed("unreachable"), {"resolution": decision})
 
-    assert ("because the image is not public" in found.reason) == was_refused
-    assert ("choose login" in found.remedy) == was_refused
+    assert found.bypass == ("the image is not public" if was_refused else "")
+    assert found.bypass_remedy == ("choose login" if was_refused else "")
+    assert "choose login" not in found.remedy
 
 
 def test_a_probe_explains_a_pull_that_hangs_but_not_one_that_has_succeeded():
