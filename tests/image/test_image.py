@@ -2,7 +2,6 @@
 
 import io
 import json
-import re
 import stat
 import subprocess
 import tarfile
@@ -16,7 +15,7 @@ from packaging.utils import canonicalize_name
 from image.programs import IMPORT_EVERYTHING, PYTHON, ROOT
 from kubectl_spegel_gossip import session
 from kubelab.archives import read_archive
-from lab.built import image_archive
+from lab.built import image_archive, locked
 from lab.images import Artifact
 from lab.process import run
 from spegel_gossip.version import __version__
@@ -75,16 +74,12 @@ def document():
     return json.loads(run("sh", str(ROOT / "scripts" / "make"), "sbom", str(image_archive())))
 
 
-def locked(name):
-    return dict(re.findall(r"^(\S+)==(\S+)", (ROOT / "deploy" / name).read_text(), re.MULTILINE))
-
-
 def test_the_python_packages_are_exactly_the_locked_ones(document):
     python = [one for one in document["components"] if one["purl"].startswith("pkg:pypi/")]
 
     installed = {canonicalize_name(one["name"]): one["version"] for one in python}
 
-    assert installed == locked("requirements.txt") | {"spegel-gossip": __version__}
+    assert installed == locked("deploy/requirements.txt") | {"spegel-gossip": __version__}
 
 
 @pytest.mark.parametrize(
@@ -92,7 +87,7 @@ def test_the_python_packages_are_exactly_the_locked_ones(document):
     [("requirements.txt", "project", "dependencies"), ("build-requirements.txt", "build-system", "requires")],
 )
 def test_the_locked_versions_are_within_the_declared_ranges(lock, table, key):
-    versions = locked(lock)
+    versions = locked(f"deploy/{lock}")
 
     for wanted in map(Requirement, tomllib.loads((ROOT / "pyproject.toml").read_text())[table][key]):
         version = versions.get(canonicalize_name(wanted.name))

@@ -2,7 +2,6 @@
 
 import io
 import os
-import re
 import runpy
 import subprocess
 import sys
@@ -16,13 +15,11 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from lab.built import locked
+
 ROOT = Path(__file__).resolve().parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 SCRIPT = runpy.run_path(str(ROOT / "scripts/lib/install_checkout.py"))
-
-
-def locked(path):
-    return dict(re.findall(r"^(\S+)==(\S+)", (ROOT / path).read_text(), re.MULTILINE))
 
 
 def test_the_runtime_has_the_images_versions():

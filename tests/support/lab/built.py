@@ -1,6 +1,7 @@
-"""What the scripts have built: the container image, and the previous release."""
+"""What the scripts have built: the container image, the previous release, and the lock files."""
 
 import platform
+import re
 from pathlib import Path
 
 from lab.absent import not_run
@@ -41,3 +42,8 @@ def splitting_containerd() -> Path:
     if not path.exists():
         not_run(f"there is no {path}: scripts/make splitting-containerd builds it")
     return path
+
+
+def locked(path: str) -> dict[str, str]:
+    """Return the version of each Python package in a lock file of the checkout."""
+    return dict(re.findall(r"^(\S+)==(\S+)", (_ROOT / path).read_text(), re.MULTILINE))
