@@ -125,7 +125,7 @@ def needs_toml_1_1(content: bytes) -> bool:
 
 
 def _without_comments(text: str) -> str:
-    """Containerd 1.6 allows any character in a comment. It also allows a lone carriage return."""
+    """Drop comments, in which containerd 1.6 allows any character. It also allows a lone carriage return."""
     return QUOTED.sub(lambda found: "" if found[0][0] == "#" else found[0], re.sub(r"\r\n?", "\n", text))
 
 
