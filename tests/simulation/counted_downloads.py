@@ -2,7 +2,11 @@
 
 from collections import defaultdict
 
+from simulation.scenario import RemoveCache
 from simulation.verdict import COUNTED, Finding
+
+MANIFESTS_PER_PULL = 2
+"""An index and the manifest of the node's platform."""
 
 
 def judge_counted_downloads(verdict):
@@ -24,9 +28,16 @@ def judge_counted_downloads(verdict):
         # After a failed attempt, "A test can count as a pull" in docs/internals/exceptions.md applies.
         if not has_failure:
             counted += verdict.mirrored.counted_downloads[repository, True]
-        if counted > without:
+        if counted > without + MANIFESTS_PER_PULL * sum(_loses_its_cache(verdict, one) for one in pulls):
             text = f"{repository} counts {counted} downloads, against {without} without mirrors"
             yield Finding(COUNTED, "pull limit", text)
+
+
+def _loses_its_cache(verdict, position):
+    """See "A running pull loses a cache that leaves hosts.toml" in docs/reference/allowances.md."""
+    pull, ended_at = verdict.scenario.events[position], verdict.mirrored.pulls[position][-1].ended_at
+    removals = verdict.scenario.all(RemoveCache)
+    return any(one.registry == pull.registry and pull.at <= one.at <= ended_at for one in removals)
 
 
 def _results(run, positions):

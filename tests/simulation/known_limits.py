@@ -169,3 +169,24 @@ first_trial_is_too_short = Scenario(
     (Registry(latency=0.02, is_hosted=True),),
     age=2,
 )
+
+cache_leaves_before_the_manifest = Scenario(
+    (Node(),) * 2,
+    (replace(SMALL, held_by=(0,)),),
+    (Pull(3, 1, SMALL.name), RemoveCache(3.02)),
+    (Registry(cache=Cache("public")),),
+)
+
+HELD = Image("docker.io/team/app:v1", layers("held", 2000), is_private=True, held_by=(0,))
+NEW = Image("docker.io/team/app:new", layers("new", 2000), is_private=True)
+first_pull_misses_the_mirror_behind_a_firewall = Scenario(
+    (Node(containerd="1.6.20"),) * 2,
+    (HELD, NEW),
+    (
+        NodeFault(0, 1, "mirror dies", 0.5),
+        Pull(0.1, 1, NEW.name, has_login=True),
+        Pull(1, 1, HELD.name, has_login=True),
+    ),
+    (Registry("docker.io", has_logins=True, drops_probes=True),),
+    age=3,
+)

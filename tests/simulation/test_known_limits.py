@@ -34,6 +34,7 @@ UNMEASURED = "pulls leave for an unmeasured registry"
             marks=pytest.mark.matrix,
         ),
         ("first_trial_is_too_short", "the first measurement is too low"),
+        ("first_pull_misses_the_mirror_behind_a_firewall", "a firewall drops the first check"),
         ("failing_registry_falls_silent", None),
     ],
 )
@@ -70,3 +71,10 @@ def test_a_running_pull_loses_a_cache_that_leaves_hosts_toml():
 
     without, actual = verdict.seconds(1)
     assert without < actual == math.inf
+
+
+def test_the_registry_counts_the_manifest_of_a_pull_that_has_lost_its_cache():
+    verdict = judge(known_limits.cache_leaves_before_the_manifest)
+
+    assert [run.counted_downloads.total() for run in (verdict.control, verdict.mirrored)] == [0, 1]
+    assert verdict.findings == []

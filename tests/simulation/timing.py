@@ -169,8 +169,15 @@ class Timing:
     def _meets_unknown_firewall(self):
         """Return whether probes are dropped, and no pull on the node has yet shown that to its mirror."""
         pull, events = self._pull, self._scenario.events
+        absences = [
+            one
+            for one in self._scenario.all(NodeFault)
+            if one.node == pull.node and one.kind in {"mirror stops", "mirror dies"}
+        ]
         return self._scenario.registry(pull.registry).drops_probes and not any(
-            (events[at].node, events[at].registry) == (pull.node, pull.registry) and success_at(one) < pull.at
+            (events[at].node, events[at].registry) == (pull.node, pull.registry)
+            and success_at(one) < pull.at
+            and not any(overlap(absence, events[at].at, success_at(one)) for absence in absences)
             for at, one in self._verdict.mirrored.pulls.items()
         )
 
