@@ -21,8 +21,11 @@ def registry_faults(scenario, pull):
 
 def runtime_faults(scenario, pull):
     """Return the faults that stop a pull's own containerd."""
-    kinds = {"node dies", "containerd dies", "containerd hangs", "disk hangs"}
-    return [one for one in scenario.all(NodeFault) if one.node == pull.node and one.kind in kinds]
+    return node_faults(scenario, pull.node, "node dies", "containerd dies", "containerd hangs", "disk hangs")
+
+
+def node_faults(scenario, node, *kinds):
+    return [one for one in scenario.all(NodeFault) if one.node == node and one.kind in kinds]
 
 
 def trials(run, **fields):

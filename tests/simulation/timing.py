@@ -9,6 +9,7 @@ from dataclasses import replace
 from simulation.clock import BYTE_SECONDS
 from simulation.faults import (
     faults_between,
+    node_faults,
     overlap,
     registry_faults,
     runtime_faults,
@@ -16,7 +17,7 @@ from simulation.faults import (
     trials,
     without,
 )
-from simulation.scenario import ChangeRate, NodeFault, Pull, Push, Registry
+from simulation.scenario import ChangeRate, Pull, Push, Registry
 from simulation.verdict import LATE, success_at
 
 SLACK = 3
@@ -150,11 +151,7 @@ class Timing:
 
     def _own_delays(self):
         pull, node = self._pull, self._scenario.nodes[self._pull.node]
-        hangs = [
-            one
-            for one in self._scenario.all(NodeFault)
-            if (one.node, one.kind) == (pull.node, "mirror hangs")
-        ]
+        hangs = node_faults(self._scenario, pull.node, "mirror hangs")
         pulls = [self._verdict.mirrored.pulls[one] for one in (self._position, *self._concurrent_pulls())]
         requests = sum(len(one.log.paths) for attempts in pulls for one in attempts)
         relays = min(node.slots, len({one.size for one in self._log.reads if one.size > UNDER_WAY_BYTES}))
@@ -169,11 +166,7 @@ class Timing:
     def _meets_unknown_firewall(self):
         """Return whether probes are dropped, and no pull on the node has yet shown that to its mirror."""
         pull, events = self._pull, self._scenario.events
-        absences = [
-            one
-            for one in self._scenario.all(NodeFault)
-            if one.node == pull.node and one.kind in {"mirror stops", "mirror dies"}
-        ]
+        absences = node_faults(self._scenario, pull.node, "mirror stops", "mirror dies")
         return self._scenario.registry(pull.registry).drops_probes and not any(
             (events[at].node, events[at].registry) == (pull.node, pull.registry)
             and success_at(one) < pull.at
