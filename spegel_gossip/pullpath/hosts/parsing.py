@@ -112,7 +112,7 @@ def needs_toml_1_1(content: bytes) -> bool:
     brackets: list[str] = []
     previous = ""
     for part in _TOKEN.findall(_without_comments(decode_hosts(content).text)):
-        if brackets[-1:] == ["{"] and (part == "\n" or previous + part == ",}"):
+        if brackets[-1:] == ["{"] and (part == "\n" or (previous, part) == (",", "}")):
             return True
         if part.startswith('"') and not {"e", "x"}.isdisjoint(_ESCAPE.findall(part)):
             return True
@@ -125,7 +125,10 @@ def needs_toml_1_1(content: bytes) -> bool:
 
 
 def _without_comments(text: str) -> str:
-    """Drop comments, in which containerd 1.6 allows any character. It also allows a lone carriage return."""
+    """Return the text without comments, and with Unix line endings.
+
+    Unlike `tomllib`, containerd 1.6 allows any character in a comment, and a lone carriage return.
+    """
     return QUOTED.sub(lambda found: "" if found[0][0] == "#" else found[0], re.sub(r"\r\n?", "\n", text))
 
 
