@@ -29,8 +29,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
-    app.kubernetes.io/version: 0.19.0
-    helm.sh/chart: spegel-gossip-0.19.0
+    app.kubernetes.io/version: 0.20.0
+    helm.sh/chart: spegel-gossip-0.20.0
 spec:
   podSelector:
     matchLabels:
@@ -83,8 +83,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
-    app.kubernetes.io/version: 0.19.0
-    helm.sh/chart: spegel-gossip-0.19.0
+    app.kubernetes.io/version: 0.20.0
+    helm.sh/chart: spegel-gossip-0.20.0
 automountServiceAccountToken: false
 ---
 # Source: spegel-gossip/templates/installed.yaml
@@ -100,8 +100,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
-    app.kubernetes.io/version: 0.19.0
-    helm.sh/chart: spegel-gossip-0.19.0
+    app.kubernetes.io/version: 0.20.0
+    helm.sh/chart: spegel-gossip-0.20.0
 data:
   daemonset: "spegel-gossip/spegel-gossip"
 ---
@@ -117,8 +117,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
-    app.kubernetes.io/version: 0.19.0
-    helm.sh/chart: spegel-gossip-0.19.0
+    app.kubernetes.io/version: 0.20.0
+    helm.sh/chart: spegel-gossip-0.20.0
 spec:
   clusterIP: None
   # A node must find its peers before it is ready.
@@ -149,8 +149,8 @@ metadata:
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
     app.kubernetes.io/part-of: metrics
-    app.kubernetes.io/version: 0.19.0
-    helm.sh/chart: spegel-gossip-0.19.0
+    app.kubernetes.io/version: 0.20.0
+    helm.sh/chart: spegel-gossip-0.20.0
 spec:
   clusterIP: None
   selector:
@@ -173,8 +173,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
-    app.kubernetes.io/version: 0.19.0
-    helm.sh/chart: spegel-gossip-0.19.0
+    app.kubernetes.io/version: 0.20.0
+    helm.sh/chart: spegel-gossip-0.20.0
   annotations:
     spegel-gossip/hosts-history: '{}'
 spec:
@@ -194,8 +194,8 @@ spec:
         app.kubernetes.io/instance: spegel-gossip
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: spegel-gossip
-        app.kubernetes.io/version: 0.19.0
-        helm.sh/chart: spegel-gossip-0.19.0
+        app.kubernetes.io/version: 0.20.0
+        helm.sh/chart: spegel-gossip-0.20.0
       annotations:
         kubectl.kubernetes.io/default-container: mirror
     spec:
@@ -206,7 +206,7 @@ spec:
       terminationGracePeriodSeconds: 40
       containers:
         - name: mirror
-          image: "ghcr.io/spegel-gossip/spegel-gossip:0.19.0"
+          image: "ghcr.io/spegel-gossip/spegel-gossip:0.20.0"
           imagePullPolicy: "IfNotPresent"
           terminationMessagePolicy: FallbackToLogsOnError
           args:

@@ -17,22 +17,7 @@ from spegel_gossip.cli.main import cli
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.setting import KEY
 
-REMOVED = {
-    "commands": {"doctor": ["--repository-scope"], "ring": ["--key"], "run": ["--repository-scope"]},
-    "plugin": {"ring": ["--key"]},
-    "settings": {"repository-scope": None},
-    "metrics": {
-        "spegel_gossip_ballast_bytes": None,
-        "spegel_gossip_directory_misses": ["outcome"],
-        "spegel_gossip_transfer_hedges": None,
-    },
-    "json": {
-        "DeclaredShape": ["too_old"],
-        "ExplainedOwnerShape": ["hidden"],
-        "LeaseCountsShape": ["refused"],
-        "cluster.TreeNodeShape": ["depth"],
-    },
-}
+REMOVED = {}
 """The words that each entry of the last release's record has lost, or None if the whole entry is gone."""
 
 SHAPES = {

@@ -9,12 +9,22 @@ import pytest
 from spegel_gossip.cli.state_files import remove_state_files
 from spegel_gossip.diagnostics.cluster import traffic
 from spegel_gossip.membership.declarations import saved
+from spegel_gossip.membership.gossip import joining
 from spegel_gossip.routing.lookup import facts, holdings, private_blobs
 from spegel_gossip.stores.containerd.copies import pull_journal
 from spegel_gossip.transfer import saved_history
 
 FILES = sorted((Path(__file__).parents[1] / "golden").glob("state-*/*.json"))
+
+
+def read_members(data):
+    boot, addresses = joining._parse_untrusted(data)
+    return {"boot": boot, "addresses": [[one.host, one.port] for one in addresses]}
+
+
 READERS = {
+    joining.CACHE_FILE: read_members,
+    holdings.FILE_NAME: holdings._parse_untrusted,
     saved.FILE_NAME: saved.parse_saved,
     facts.FILE_NAME: lambda data: facts._to_json(facts._parse_untrusted(data)),
     pull_journal.FILE_NAME: pull_journal._parse,
@@ -32,7 +42,7 @@ def test_a_released_file_loses_nothing_when_it_is_read(file):
 
 
 def test_the_uninstall_deletes_each_file(tmp_path):
-    for name in (*READERS, holdings.FILE_NAME):
+    for name in READERS:
         (tmp_path / name).touch()
 
     remove_state_files(tmp_path, tmp_path / "admin.sock")

@@ -2,7 +2,7 @@
 #
 # Exports it from the Git history into .tools/previous, unless it is there. It runs with this checkout's dependencies.
 #   scripts/make previous [image]       `image` also builds its container image
-commit=673dc3d1 # 0.18.0
+commit=72d6fb11 # 0.19.0
 target="$root/.tools/previous"
 ensure_venv
 if [ "$(cat "$target/.commit" 2>/dev/null)" != $commit ]; then
@@ -15,8 +15,6 @@ if [ "$(cat "$target/.commit" 2>/dev/null)" != $commit ]; then
     echo $commit >"$target/.commit"
 fi
 if [ "${1:-}" = image ] && ! ls "$target"/dist/*.tar >/dev/null 2>&1; then
-    # That release's image has Debian 12's Python, which also compiles its bytecode.
-    /usr/bin/python3 -c 'import ensurepip' 2>/dev/null || retry apt_install python3-venv
-    PYTHON=/usr/bin/python3 SOURCE_DATE_EPOCH=$(git log -1 --format=%ct $commit) sh "$target/scripts/image"
+    SOURCE_DATE_EPOCH=$(git log -1 --format=%ct $commit) sh "$target/scripts/image"
 fi
 say "the previous release is in .tools/previous"
