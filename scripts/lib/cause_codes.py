@@ -14,6 +14,7 @@ MEANINGS = {
     "connection-closed": "A connection was closed or reset early.",
     "corrupt": "The downloaded bytes do not match their digest or size.",
     "denied": "The registry denies access with 401. `doctor IMAGE` also uses this code for a 403.",
+    "destination-policy": "containerd does not let the registry send it to that address, or to plain HTTP.",
     "disk-error": "containerd's disk is read-only, or has I/O errors.",
     "disk-full": "containerd's disk has no space or no inodes left.",
     "dns": "The node cannot resolve a server's name.",

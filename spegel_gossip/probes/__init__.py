@@ -5,6 +5,7 @@ all_hosts  probes every host that containerd uses for a registry, and combines t
 one_host   sends a pull's first requests to one host
 sample     times the beginning of a blob
 dial       connects as containerd does
+screen     keeps containerd's destination policy
 node_dns   resolves a host's name with the node's nameservers
 remedies   what to do about a probe that the registry refuses
 login      identifies the login with which containerd repeats a probe

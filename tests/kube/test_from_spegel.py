@@ -16,7 +16,7 @@ from lab.images import MIB
 from lab.node import MIRROR_PORT
 from lab.process import wait_until
 
-CLUSTER = {"containerd": "2.4.3"}
+CLUSTER = {"containerd": "2.4.4"}
 OURS = f"https://127.0.0.1:{MIRROR_PORT}"
 ORIGINAL = 'server = "https://other.lab"\n\n[host."https://cache.lab"]\ncapabilities = ["pull"]\n'
 SEEDS = itertools.count(4000)

@@ -129,7 +129,7 @@ def test_a_web_page_for_a_digest_that_the_node_has_is_covered_on_the_first_retry
 
 @pytest.mark.matrix
 @pytest.mark.parametrize(
-    ("version", "name"), [*((NEWEST, name) for name in TIMED_EXAMPLES), ("2.1.4", "full_download_slots")]
+    ("version", "name"), [*((NEWEST, name) for name in TIMED_EXAMPLES), ("2.1.9", "full_download_slots")]
 )
 def test_cover_begins_and_ends_in_time(version, name):
     assert_alike(getattr(queues, name), version, judges_time=True)

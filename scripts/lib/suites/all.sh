@@ -17,20 +17,20 @@ define_step lint "$suite lint"
 define_step fast "$suite fast -m ''"
 define_step clusters "$suite clusters -m '' --timeout 1800"
 define_step newest-packages "$suite newest-packages"
-for version in debian 1.7.35 2.0.14 2.1.4 2.2.6 2.3.7 2.4.3; do
+for version in debian 1.7.36 2.0.15 2.1.9 2.2.10 2.3.9 2.4.4; do
     build="$make containerd $version"
     [ $version != debian ] || build=true
     define_step "e2e-$version" "$build" "$make splitting-containerd" "$make docker" "$make skopeo" "$make registries" \
         "PATH=\"\$PWD/.tools/docker:\$PATH\" $suite e2e others --containerd $version -m '' --ignore=$neighbours"
     define_step "herds-$version" "$build" "$suite e2e herds --containerd $version -m ''"
 done
-define_step clients "$make containerd 2.4.3" "$make docker" "$make nerdctl 2.2.2" "$make nerdctl 2.4.2" \
+define_step clients "$make containerd 2.4.4" "$make docker" "$make nerdctl 2.2.2" "$make nerdctl 2.4.2" \
     "PATH=\"\$PWD/.tools/docker:\$PATH\" $pytest $neighbours"
-define_step twin "$make containerd 2.1.4" "$make containerd 2.4.3" "$make helm" "$pytest -n 4 --timeout 1200 tests/twin"
+define_step twin "$make containerd 2.1.9" "$make containerd 2.4.4" "$make helm" "$pytest -n 4 --timeout 1200 tests/twin"
 define_step twin-grid "$suite twin tests/twin/grid.py 101-112 --policy fallback"
 define_step twin-grid-debian "$suite twin tests/twin/grid.py 113-116 --containerd debian"
-define_step twin-2.3 "$make containerd 2.3.7" "$suite twin 117-120 --containerd 2.3.7"
-define_step chaos "$make containerd 2.4.3" "$pytest tests/chaos"
+define_step twin-2.3 "$make containerd 2.3.9" "$suite twin 117-120 --containerd 2.3.9"
+define_step chaos "$make containerd 2.4.4" "$pytest tests/chaos"
 define_step deploy "$suite deploy"
 define_step browser "$suite browser"
 define_step image "$make trivy" "$suite image -m ''"

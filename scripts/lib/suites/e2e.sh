@@ -7,9 +7,9 @@
 #   scripts/test e2e PYTEST-ARGUMENT...          --containerd all for every version, or files
 need_lab
 ensure_venv
-sh scripts/make containerd 2.4.3 || {
-    [ "${CI:-}" = true ] && fail "containerd 2.4.3 could not be built, and CI must test it."
-    say "containerd 2.4.3: not run"
+sh scripts/make containerd 2.4.4 || {
+    [ "${CI:-}" = true ] && fail "containerd 2.4.4 could not be built, and CI must test it."
+    say "containerd 2.4.4: not run"
 }
 sh scripts/make k3s-resolver || say "the containerd of k3s: not run"
 sh scripts/make gitea || say "real registry servers: not run"

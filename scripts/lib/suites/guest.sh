@@ -7,7 +7,7 @@ export CI=true # a skipped test is a failure
 need_lab qemu-system-x86_64=qemu-system-x86
 ensure_venv
 sh scripts/make guest
-sh scripts/make containerd 2.4.3
+sh scripts/make containerd 2.4.4
 sh scripts/make k3s
 sh scripts/image
 say "testing in a booted guest"

@@ -5,7 +5,7 @@
 #   scripts/test twin SEED|FIRST-LAST|FILE.py [--containerd VERSION] [--jobs N] [--quick] [--shrink] [--logs DIR] [-v]
 need_lab
 ensure_venv
-sh scripts/make containerd 2.4.3
+sh scripts/make containerd 2.4.4
 sh scripts/make helm
 # The scenarios mostly wait, so more run at once than there are processors.
 [ $# -gt 0 ] || exec "$venv/bin/pytest" -q -n 4 --timeout 600 -m "not matrix" tests/twin

@@ -2,9 +2,9 @@
 #
 # Builds containerd and ctr (1.7 or later) from their Go module into .tools/containerd-VERSION, unless they exist.
 # Used by the end-to-end tests. Takes a minute, and needs Go 1.27 and the Go module proxy.
-#   scripts/make containerd 2.2.6
+#   scripts/make containerd 2.2.10
 . scripts/lib/go.sh
-[ $# -eq 1 ] || fail "usage: scripts/make containerd VERSION, for instance 2.2.6"
+[ $# -eq 1 ] || fail "usage: scripts/make containerd VERSION, for instance 2.2.10"
 version=$1
 case "$version" in
 1.7.[0-9]*) module=github.com/containerd/containerd ;;

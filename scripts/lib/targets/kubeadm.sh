@@ -6,7 +6,7 @@
 . scripts/lib/go.sh
 packaged=1.34.3
 version=${1:-$packaged}
-containerd=2.4.3
+containerd=2.4.4
 echo "$version" | grep -Eqx '1\.[0-9]+\.[0-9]+' || fail "'$version' is no release of Kubernetes. Write it as 1.37.2."
 
 # build_kubernetes: builds the programs of $version from its Go module.

@@ -4,7 +4,7 @@
 # number, as a distribution's backport would.
 #   scripts/make splitting-containerd
 . scripts/lib/go.sh
-module=github.com/containerd/containerd/v2 version=2.4.3
+module=github.com/containerd/containerd/v2 version=2.4.4
 target="$root/.tools/splitting-containerd"
 if missing "$target/containerd"; then
     say "building containerd $version with a patch (a minute)"

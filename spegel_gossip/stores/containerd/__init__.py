@@ -10,6 +10,7 @@ copies/           the images that the mirror itself stores: spares, warm images 
 disk/             how much the mirror stores, and what it deletes when space runs low
 verifier          detects and aborts corrupt downloads
 puller            pulls images through CRI
+resolving         resolves a name through the transfer service, and downloads nothing
 config            connection settings
 
 Where containerd pulls from, and its configuration files, are the subject of `pullpath`.

@@ -17,7 +17,7 @@ from spegel_gossip.ledger.pulls import STALL_TIMEOUT
 
 NODES = 1
 IS_STOCK = True
-SINCE = "2.4.3"
+SINCE = "2.4.4"
 
 
 def test_nerdctl_keeps_the_sites_mirror_and_a_pod_that_spells_out_the_port_keeps_the_registry(site_node):

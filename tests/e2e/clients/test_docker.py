@@ -11,7 +11,7 @@ from lab import images
 from lab.process import wait_until
 
 pytestmark = pytest.mark.matrix
-SINCE = "2.4.3"
+SINCE = "2.4.4"
 
 
 def docker(node, *arguments):

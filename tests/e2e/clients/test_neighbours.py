@@ -17,7 +17,7 @@ from lab.registry import HOST, PASSWORD, USER
 pytestmark = pytest.mark.matrix
 NODES = 1
 IS_STOCK = True
-SINCE = "2.4.3"
+SINCE = "2.4.4"
 
 BOTH_DIRECTORIES = f"{CERTS}:{DOCKER_CERTS}"
 CLIENTS = {

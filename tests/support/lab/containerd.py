@@ -25,8 +25,8 @@ TOOLS = Path(__file__).resolve().parents[3] / ".tools"
 OLDEST = "debian"
 """The system's containerd, which is 1.6 on Debian 12."""
 
-NEWEST = "2.4.3"
-SUPPORTED = (OLDEST, "1.7.35", "2.0.14", "2.1.4", "2.2.6", "2.3.7", NEWEST)
+NEWEST = "2.4.4"
+SUPPORTED = (OLDEST, "1.7.36", "2.0.15", "2.1.9", "2.2.10", "2.3.9", NEWEST)
 
 BOTH = (OLDEST, NEWEST)
 """Versions for tests whose outcome depends on containerd's behaviour."""
