@@ -81,7 +81,7 @@ def new_member() -> str:
 
 
 def new_address() -> Address:
-    return checked_address("127." + ".".join(map(str, next(_numbers).to_bytes(3))), 29501)
+    return checked_address("127." + ".".join(map(str, next(_numbers).to_bytes(3))), 21501)
 
 
 def new_repository() -> str:

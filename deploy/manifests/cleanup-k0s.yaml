@@ -31,7 +31,7 @@ spec:
               app.kubernetes.io/name: "spegel-gossip-cleanup"
               app.kubernetes.io/instance: "spegel-gossip"
       ports:
-        - port: 29503
+        - port: 21503
           protocol: TCP
   # The nodes' pods, the API server, which has no selector, and DNS, whose pods may listen on any port.
   egress:
@@ -147,7 +147,7 @@ spec:
     app.kubernetes.io/component: node
   ports:
     - name: done
-      port: 29503
+      port: 21503
       protocol: TCP
 ---
 # Source: spegel-gossip/templates/cleanup.yaml
@@ -200,9 +200,9 @@ spec:
           args:
             - cleanup
             - node
-            - --answer=[$(ADDRESS)]:29503
+            - --answer=[$(ADDRESS)]:21503
             - "--hosts-dir=/etc/k0s/containerd.d/certs.d"
-            - --registry-listen=127.0.0.1:29500
+            - --registry-listen=127.0.0.1:21500
             - "--state-dir=/var/lib/spegel-gossip"
             - --remove-content
           env:
@@ -210,7 +210,7 @@ spec:
               value: "spegel-gossip/spegel-gossip"
             # If a quota has no room for the last Job's pod, one of these pods does its work.
             - name: SPEGEL_GOSSIP_CLEANUP_STAND_IN
-              value: "--nodes=spegel-gossip-cleanup.spegel-gossip.svc.cluster.local.:29503 --timeout=120s"
+              value: "--nodes=spegel-gossip-cleanup.spegel-gossip.svc.cluster.local.:21503 --timeout=120s"
             - name: SPEGEL_GOSSIP_CLEANUP_LENIENT
               value: "true"
             - name: SPEGEL_GOSSIP_CLEANUP_PODS
@@ -220,7 +220,7 @@ spec:
             - name: SPEGEL_GOSSIP_CLEANUP_EVENT_FOR
               value: "spegel-gossip/spegel-gossip-cleanup"
             - name: SPEGEL_GOSSIP_CLEANUP_REMEDY
-              value: "echo '!!map {apiVersion: batch/v1,kind: Job,metadata: {generateName: spegel-gossip-cleanup-},spec: {template: {metadata: {labels: {app.kubernetes.io/component: cleanup,app.kubernetes.io/instance: spegel-gossip,app.kubernetes.io/managed-by: Helm,app.kubernetes.io/name: spegel-gossip-cleanup,app.kubernetes.io/version: !!str 0.20.0,helm.sh/chart: spegel-gossip-0.20.0}},spec: {containers: [{args: [cleanup,node,--remove-content,--containerd-address=/run/k0s/containerd.sock,--hosts-dir=/etc/k0s/containerd.d/certs.d,--registry-listen=127.0.0.1:29500,--state-dir=/var/lib/spegel-gossip],image: ghcr.io/spegel-gossip/spegel-gossip:0.20.0,imagePullPolicy: IfNotPresent,name: cleanup,resources: {limits: {memory: !!str 384Mi},requests: {cpu: !!str 100m,memory: !!str 96Mi}},securityContext: {allowPrivilegeEscalation: false,capabilities: {drop: [ALL]},readOnlyRootFilesystem: true,runAsGroup: 0,runAsUser: 0,seccompProfile: {type: RuntimeDefault}},volumeMounts: [{mountPath: /etc/k0s/containerd.d/certs.d,name: hosts},{mountPath: /run/k0s,name: containerd},{mountPath: /host/etc/k0s,name: containerd-main-config,readOnly: true},{mountPath: /host/etc/k0s/containerd.d,name: containerd-config,readOnly: true},{mountPath: /var/lib/spegel-gossip,name: state}]}],enableServiceLinks: false,nodeName: <node>,restartPolicy: Never,tolerations: [{operator: Exists}],volumes: [{hostPath: {path: /var/lib/spegel-gossip,type: DirectoryOrCreate},name: state},{hostPath: {path: /etc/k0s/containerd.d/certs.d,type: DirectoryOrCreate},name: hosts},{hostPath: {path: /etc/k0s/containerd.d,type: DirectoryOrCreate},name: containerd-config},{hostPath: {path: /etc/k0s,type: DirectoryOrCreate},name: containerd-main-config},{hostPath: {path: /run/k0s,type: DirectoryOrCreate},name: containerd}]}},ttlSecondsAfterFinished: 30}}' | kubectl --namespace=spegel-gossip create -f - -o name | xargs kubectl --namespace=spegel-gossip wait --for=condition=complete --timeout=2m"
+              value: "echo '!!map {apiVersion: batch/v1,kind: Job,metadata: {generateName: spegel-gossip-cleanup-},spec: {template: {metadata: {labels: {app.kubernetes.io/component: cleanup,app.kubernetes.io/instance: spegel-gossip,app.kubernetes.io/managed-by: Helm,app.kubernetes.io/name: spegel-gossip-cleanup,app.kubernetes.io/version: !!str 0.20.0,helm.sh/chart: spegel-gossip-0.20.0}},spec: {containers: [{args: [cleanup,node,--remove-content,--containerd-address=/run/k0s/containerd.sock,--hosts-dir=/etc/k0s/containerd.d/certs.d,--registry-listen=127.0.0.1:21500,--state-dir=/var/lib/spegel-gossip],image: ghcr.io/spegel-gossip/spegel-gossip:0.20.0,imagePullPolicy: IfNotPresent,name: cleanup,resources: {limits: {memory: !!str 384Mi},requests: {cpu: !!str 100m,memory: !!str 96Mi}},securityContext: {allowPrivilegeEscalation: false,capabilities: {drop: [ALL]},readOnlyRootFilesystem: true,runAsGroup: 0,runAsUser: 0,seccompProfile: {type: RuntimeDefault}},volumeMounts: [{mountPath: /etc/k0s/containerd.d/certs.d,name: hosts},{mountPath: /run/k0s,name: containerd},{mountPath: /host/etc/k0s,name: containerd-main-config,readOnly: true},{mountPath: /host/etc/k0s/containerd.d,name: containerd-config,readOnly: true},{mountPath: /var/lib/spegel-gossip,name: state}]}],enableServiceLinks: false,nodeName: <node>,restartPolicy: Never,tolerations: [{operator: Exists}],volumes: [{hostPath: {path: /var/lib/spegel-gossip,type: DirectoryOrCreate},name: state},{hostPath: {path: /etc/k0s/containerd.d/certs.d,type: DirectoryOrCreate},name: hosts},{hostPath: {path: /etc/k0s/containerd.d,type: DirectoryOrCreate},name: containerd-config},{hostPath: {path: /etc/k0s,type: DirectoryOrCreate},name: containerd-main-config},{hostPath: {path: /run/k0s,type: DirectoryOrCreate},name: containerd}]}},ttlSecondsAfterFinished: 30}}' | kubectl --namespace=spegel-gossip create -f - -o name | xargs kubectl --namespace=spegel-gossip wait --for=condition=complete --timeout=2m"
             - name: SPEGEL_GOSSIP_CONTAINERD_ADDRESS
               value: "/run/k0s/containerd.sock"
             - name: ADDRESS
@@ -444,7 +444,7 @@ spec:
           args:
             - cleanup
             - wait
-            - --nodes=spegel-gossip-cleanup.spegel-gossip.svc.cluster.local.:29503
+            - --nodes=spegel-gossip-cleanup.spegel-gossip.svc.cluster.local.:21503
             - --timeout=120s
           env:
             - name: SPEGEL_GOSSIP_CLEANUP_LENIENT
@@ -456,7 +456,7 @@ spec:
             - name: SPEGEL_GOSSIP_CLEANUP_EVENT_FOR
               value: "spegel-gossip/spegel-gossip-cleanup"
             - name: SPEGEL_GOSSIP_CLEANUP_REMEDY
-              value: "echo '!!map {apiVersion: batch/v1,kind: Job,metadata: {generateName: spegel-gossip-cleanup-},spec: {template: {metadata: {labels: {app.kubernetes.io/component: cleanup,app.kubernetes.io/instance: spegel-gossip,app.kubernetes.io/managed-by: Helm,app.kubernetes.io/name: spegel-gossip-cleanup,app.kubernetes.io/version: !!str 0.20.0,helm.sh/chart: spegel-gossip-0.20.0}},spec: {containers: [{args: [cleanup,node,--remove-content,--containerd-address=/run/k0s/containerd.sock,--hosts-dir=/etc/k0s/containerd.d/certs.d,--registry-listen=127.0.0.1:29500,--state-dir=/var/lib/spegel-gossip],image: ghcr.io/spegel-gossip/spegel-gossip:0.20.0,imagePullPolicy: IfNotPresent,name: cleanup,resources: {limits: {memory: !!str 384Mi},requests: {cpu: !!str 100m,memory: !!str 96Mi}},securityContext: {allowPrivilegeEscalation: false,capabilities: {drop: [ALL]},readOnlyRootFilesystem: true,runAsGroup: 0,runAsUser: 0,seccompProfile: {type: RuntimeDefault}},volumeMounts: [{mountPath: /etc/k0s/containerd.d/certs.d,name: hosts},{mountPath: /run/k0s,name: containerd},{mountPath: /host/etc/k0s,name: containerd-main-config,readOnly: true},{mountPath: /host/etc/k0s/containerd.d,name: containerd-config,readOnly: true},{mountPath: /var/lib/spegel-gossip,name: state}]}],enableServiceLinks: false,nodeName: <node>,restartPolicy: Never,tolerations: [{operator: Exists}],volumes: [{hostPath: {path: /var/lib/spegel-gossip,type: DirectoryOrCreate},name: state},{hostPath: {path: /etc/k0s/containerd.d/certs.d,type: DirectoryOrCreate},name: hosts},{hostPath: {path: /etc/k0s/containerd.d,type: DirectoryOrCreate},name: containerd-config},{hostPath: {path: /etc/k0s,type: DirectoryOrCreate},name: containerd-main-config},{hostPath: {path: /run/k0s,type: DirectoryOrCreate},name: containerd}]}},ttlSecondsAfterFinished: 30}}' | kubectl --namespace=spegel-gossip create -f - -o name | xargs kubectl --namespace=spegel-gossip wait --for=condition=complete --timeout=2m"
+              value: "echo '!!map {apiVersion: batch/v1,kind: Job,metadata: {generateName: spegel-gossip-cleanup-},spec: {template: {metadata: {labels: {app.kubernetes.io/component: cleanup,app.kubernetes.io/instance: spegel-gossip,app.kubernetes.io/managed-by: Helm,app.kubernetes.io/name: spegel-gossip-cleanup,app.kubernetes.io/version: !!str 0.20.0,helm.sh/chart: spegel-gossip-0.20.0}},spec: {containers: [{args: [cleanup,node,--remove-content,--containerd-address=/run/k0s/containerd.sock,--hosts-dir=/etc/k0s/containerd.d/certs.d,--registry-listen=127.0.0.1:21500,--state-dir=/var/lib/spegel-gossip],image: ghcr.io/spegel-gossip/spegel-gossip:0.20.0,imagePullPolicy: IfNotPresent,name: cleanup,resources: {limits: {memory: !!str 384Mi},requests: {cpu: !!str 100m,memory: !!str 96Mi}},securityContext: {allowPrivilegeEscalation: false,capabilities: {drop: [ALL]},readOnlyRootFilesystem: true,runAsGroup: 0,runAsUser: 0,seccompProfile: {type: RuntimeDefault}},volumeMounts: [{mountPath: /etc/k0s/containerd.d/certs.d,name: hosts},{mountPath: /run/k0s,name: containerd},{mountPath: /host/etc/k0s,name: containerd-main-config,readOnly: true},{mountPath: /host/etc/k0s/containerd.d,name: containerd-config,readOnly: true},{mountPath: /var/lib/spegel-gossip,name: state}]}],enableServiceLinks: false,nodeName: <node>,restartPolicy: Never,tolerations: [{operator: Exists}],volumes: [{hostPath: {path: /var/lib/spegel-gossip,type: DirectoryOrCreate},name: state},{hostPath: {path: /etc/k0s/containerd.d/certs.d,type: DirectoryOrCreate},name: hosts},{hostPath: {path: /etc/k0s/containerd.d,type: DirectoryOrCreate},name: containerd-config},{hostPath: {path: /etc/k0s,type: DirectoryOrCreate},name: containerd-main-config},{hostPath: {path: /run/k0s,type: DirectoryOrCreate},name: containerd}]}},ttlSecondsAfterFinished: 30}}' | kubectl --namespace=spegel-gossip create -f - -o name | xargs kubectl --namespace=spegel-gossip wait --for=condition=complete --timeout=2m"
           resources:
             limits:
               memory: 384Mi

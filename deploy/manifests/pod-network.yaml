@@ -37,30 +37,30 @@ spec:
       app.kubernetes.io/name: "spegel-gossip"
       app.kubernetes.io/instance: "spegel-gossip"
   policyTypes: [Ingress, Egress]
-  # Port 29500, the registry, needs no rule: traffic from the pod's own node is always allowed.
+  # Port 21500, the registry, needs no rule: traffic from the pod's own node is always allowed.
   ingress:
-    # 29501: gossip and directory (UDP), transfers between nodes (TCP).
+    # 21501: gossip and directory (UDP), transfers between nodes (TCP).
     - from:
         - podSelector:
             matchLabels:
               app.kubernetes.io/name: "spegel-gossip"
               app.kubernetes.io/instance: "spegel-gossip"
       ports:
-        - port: 29501
+        - port: 21501
           protocol: UDP
-        - port: 29501
+        - port: 21501
           protocol: TCP
   egress:
-    # 29501: the same traffic, outbound.
+    # 21501: the same traffic, outbound.
     - to:
         - podSelector:
             matchLabels:
               app.kubernetes.io/name: "spegel-gossip"
               app.kubernetes.io/instance: "spegel-gossip"
       ports:
-        - port: 29501
+        - port: 21501
           protocol: UDP
-        - port: 29501
+        - port: 21501
           protocol: TCP
     # Probes that tell whether a registry is down.
     - ports:
@@ -129,13 +129,9 @@ spec:
   ports:
     # Used only for SRV records. Peers connect to each other directly, over UDP and TCP.
     - name: peers-udp
-      port: 29501
+      port: 21501
       targetPort: peers-udp
       protocol: UDP
-    - name: peers-tcp
-      port: 29501
-      targetPort: peers-tcp
-      protocol: TCP
 ---
 # Source: spegel-gossip/templates/services.yaml
 apiVersion: v1
@@ -158,7 +154,7 @@ spec:
     app.kubernetes.io/instance: "spegel-gossip"
   ports:
     - name: status
-      port: 29502
+      port: 21502
       targetPort: status
       protocol: TCP
 ---
@@ -214,10 +210,10 @@ spec:
             - --node-name=$(NODE_NAME)
             - --advertise-address=$(ADDRESS)
             - "--hosts-dir=/etc/containerd/certs.d"
-            - --registry-listen=[$(ADDRESS)]:29500
-            - --mirror-address=127.0.0.1:29500
-            - --peer-listen=[$(ADDRESS)]:29501
-            - --status-listen=[$(ADDRESS)]:29502
+            - --registry-listen=[$(ADDRESS)]:21500
+            - --mirror-address=127.0.0.1:21500
+            - --peer-listen=[$(ADDRESS)]:21501
+            - --status-listen=[$(ADDRESS)]:21502
             - "--state-dir=/var/lib/spegel-gossip"
             - --cluster-key-file=/etc/spegel-gossip/key
             - "--discovery=dns"
@@ -235,7 +231,7 @@ spec:
             - name: SPEGEL_GOSSIP_CONTAINERD_ADDRESS
               value: "/run/containerd/containerd.sock"
             - name: SPEGEL_GOSSIP_MIRROR_ADDRESS
-              value: 127.0.0.1:29500
+              value: 127.0.0.1:21500
             - name: SPEGEL_GOSSIP_HOST_ADDRESS
               valueFrom:
                 fieldRef:
@@ -263,19 +259,16 @@ spec:
                   fieldPath: metadata.labels['topology.kubernetes.io/zone']
           ports:
             - name: registry
-              containerPort: 29500
+              containerPort: 21500
               protocol: TCP
-              hostPort: 29500
+              hostPort: 21500
               # Some network plugins ignore this, so the mirror also refuses clients outside its node.
               hostIP: 127.0.0.1
             - name: peers-udp
-              containerPort: 29501
+              containerPort: 21501
               protocol: UDP
-            - name: peers-tcp
-              containerPort: 29501
-              protocol: TCP
             - name: status
-              containerPort: 29502
+              containerPort: 21502
               protocol: TCP
           readinessProbe:
             httpGet:

@@ -75,13 +75,9 @@ spec:
   ports:
     # Used only for SRV records. Peers connect to each other directly, over UDP and TCP.
     - name: peers-udp
-      port: 29501
+      port: 21501
       targetPort: peers-udp
       protocol: UDP
-    - name: peers-tcp
-      port: 29501
-      targetPort: peers-tcp
-      protocol: TCP
 ---
 # Source: spegel-gossip/templates/services.yaml
 apiVersion: v1
@@ -104,7 +100,7 @@ spec:
     app.kubernetes.io/instance: "spegel-gossip"
   ports:
     - name: status
-      port: 29502
+      port: 21502
       targetPort: status
       protocol: TCP
 ---
@@ -163,9 +159,9 @@ spec:
             - --node-name=$(NODE_NAME)
             - --advertise-address=$(ADDRESS)
             - "--hosts-dir=/etc/cri/conf.d/hosts"
-            - --registry-listen=127.0.0.1:29500
-            - --peer-listen=[$(ADDRESS)]:29501
-            - --status-listen=[$(ADDRESS)]:29502
+            - --registry-listen=127.0.0.1:21500
+            - --peer-listen=[$(ADDRESS)]:21501
+            - --status-listen=[$(ADDRESS)]:21502
             - "--state-dir=/var/lib/spegel-gossip"
             - --cluster-key-file=/etc/spegel-gossip/key
             - "--discovery=dns"
@@ -183,7 +179,7 @@ spec:
             - name: SPEGEL_GOSSIP_CONTAINERD_ADDRESS
               value: "/run/containerd/containerd.sock"
             - name: SPEGEL_GOSSIP_MIRROR_ADDRESS
-              value: 127.0.0.1:29500
+              value: 127.0.0.1:21500
             # Remedies then name the chart's values.
             - name: SPEGEL_GOSSIP_FROM_CHART
               value: "true"
@@ -207,13 +203,10 @@ spec:
                   fieldPath: metadata.labels['topology.kubernetes.io/zone']
           ports:
             - name: peers-udp
-              containerPort: 29501
+              containerPort: 21501
               protocol: UDP
-            - name: peers-tcp
-              containerPort: 29501
-              protocol: TCP
             - name: status
-              containerPort: 29502
+              containerPort: 21502
               protocol: TCP
           readinessProbe:
             httpGet:

@@ -45,8 +45,8 @@ PROBLEMS = [
     {
         "check": "peer-tcp",
         "level": "warn",
-        "summary": f"{HOSTILE_NAME} answers UDP but not TCP at 10.0.3.7:29501",
-        "remedy": "open TCP 29501 from this node to it",
+        "summary": f"{HOSTILE_NAME} answers UDP but not TCP at 10.0.3.7:21501",
+        "remedy": "open TCP 21501 from this node to it",
         "age_s": None,
     },
 ]
@@ -76,7 +76,7 @@ def member(number: int, state: str = "alive", **other: object) -> dict[str, Any]
         "boot": 1,
         "zone": f"eu-central-1{'abc'[number % 3]}",
         "version": "0.1.0",
-        "addresses": [f"10.0.{number // 250}.{number % 250}:29501"],
+        "addresses": [f"10.0.{number // 250}.{number % 250}:21501"],
         "address": "",
         "rtt_ms": None if number == 1 else 0.4 + number % 7 / 10,
         "state_age_s": 3600.0 * number,

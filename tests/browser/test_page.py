@@ -227,7 +227,7 @@ def test_the_members_add_up_to_the_nodes_and_commands_are_code(stage: Stage) -> 
     draw = """return (() => {
       members = ["alive", "alive", "dead", "left"].map((state, n) => ({...members[0], state, name: "n" + n}));
       const problem = {level: "warn", title: "t", summary: "t", remedy: "run `<b>doctor</b>`", about: []};
-      const findings = [{...problem, nodes: ["n2", "10.0.0.9:29501"]}];
+      const findings = [{...problem, nodes: ["n2", "10.0.0.9:21501"]}];
       showHealth({level: "warn", speed: {}, nodes: 4, failing: 2, unchecked: 0, findings});
       const shown = ["#healthy", "#members-head", "#problems code"];
       return shown.map(one => document.querySelector(one).textContent);

@@ -408,7 +408,7 @@ def test_remove_state_works_even_if_the_chart_does_not_manage_hosts_files(render
 
     assert [volume["name"] for volume in spec["volumes"]] == ["state", "containerd-config", "containerd"]
     assert spec["containers"][0]["args"] == [
-        *("cleanup", "node", "--answer=[$(ADDRESS)]:29503", "--keep-hosts"),
+        *("cleanup", "node", "--answer=[$(ADDRESS)]:21503", "--keep-hosts"),
         *("--state-dir=/var/lib/spegel-gossip", "--remove-state", "--remove-content"),
     ]
 

@@ -93,7 +93,7 @@ def samples(cluster, *, mirrors, job, offset=0):
     """Yield the OpenMetrics lines of six kubelets and some mirrors. `offset` changes their values."""
     process = {("up", ""): 1, ("process_resident_memory_bytes", ""): 50}
     mirror = {(f"spegel_gossip_{name}", labels): value for (name, labels), value in MIRROR.items()}
-    targets = [(job, node, 29502, mirror) for node in range(mirrors)]
+    targets = [(job, node, 21502, mirror) for node in range(mirrors)]
     for node in range(6):
         pulls = {"sum": 3 if node < mirrors else 30, "count": 1}
         series = {(f"kubelet_image_pull_duration_seconds_{end}", ""): value for end, value in pulls.items()}

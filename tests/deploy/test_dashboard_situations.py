@@ -47,7 +47,7 @@ def value_at(history, minute):
 def samples(cluster, mirrors):
     for number, mirror in enumerate(mirrors):
         node = mirror.node or f"n{number}"
-        target = f'cluster="{cluster}",node="{node}",instance="{node}:29502",{mirror.labels}'
+        target = f'cluster="{cluster}",node="{node}",instance="{node}:21502",{mirror.labels}'
         for minute in mirror.scraped:
             values = {"up{": int(minute not in mirror.down)}
             if minute not in mirror.down:

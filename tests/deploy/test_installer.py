@@ -213,8 +213,8 @@ def test_a_misspelt_value_does_not_hide_the_charts_advice(helm, monkeypatch):
     ("check", "where", "about", "is_excused"),
     [
         ("members", ["n1", "n2"], ["n3"], True),
-        ("joined", ["10.0.0.3:29501"], [], True),
-        ("joined", ["10.0.0.2:29501", "n3"], [], False),
+        ("joined", ["10.0.0.3:21501"], [], True),
+        ("joined", ["10.0.0.2:21501", "n3"], [], False),
         ("members", ["n1"], [], False),
         ("pull", ["n1"], [], False),
         ("peer-tcp", ["n3"], ["n1"], True),
@@ -231,7 +231,7 @@ def test_a_dead_node_is_excused_although_its_pod_was_never_scheduled():
     terms = {"nodeSelectorTerms": [{"matchFields": [{"values": ["n2"]}]}]}
     pending = {"affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": terms}}}
     pods = [{"spec": spec, "status": {}} for spec in ({"nodeName": "n1"}, pending)]
-    failures = {"seeds": "n1", "joined": "10.0.0.2:29501"}
+    failures = {"seeds": "n1", "joined": "10.0.0.2:21501"}
     findings = [
         {"check": check, "level": "fail", "nodes": [at], "about": []} for check, at in failures.items()
     ]
@@ -239,7 +239,7 @@ def test_a_dead_node_is_excused_although_its_pod_was_never_scheduled():
     assert fails_only_on({"findings": findings}, [member(2)], pods)
 
 
-@pytest.mark.parametrize(("failing", "passes"), [(["n3", "10.0.0.4:29501"], True), (["n2", "n3"], False)])
+@pytest.mark.parametrize(("failing", "passes"), [(["n3", "10.0.0.4:21501"], True), (["n2", "n3"], False)])
 def test_nodes_that_join_during_the_last_check_are_left_out(monkeypatch, failing, passes):
     nodes = [member(1), member(2)]
 

@@ -234,8 +234,8 @@ def test_cilium_without_allow_only_policies_rejects_the_policy(render: Render) -
 @pytest.mark.parametrize(
     ("setting", "message"),
     [
-        ("service.registry.port=29501", "cannot listen on one port"),
-        ("service.metrics.port=29501", "cannot listen on one port"),
+        ("service.registry.port=21501", "cannot listen on one port"),
+        ("service.metrics.port=21501", "cannot listen on one port"),
     ],
 )
 def test_harmful_values_are_rejected_with_a_message(render: Render, setting: str, message: str) -> None:

@@ -44,7 +44,7 @@ def start(guest: Guest, *arguments: str, seed: str) -> None:
     ]
     command = [container["image"], "mirror", "spegel-gossip", *rendered, *arguments]
     guest.run(f"{CTR} run {shlex.join([*options, *command])}")
-    guest.wait_for(f"curl -sf http://{ADDRESS}:29502/readyz || {{ tail -n 5 {LOG}; false; }}")
+    guest.wait_for(f"curl -sf http://{ADDRESS}:21502/readyz || {{ tail -n 5 {LOG}; false; }}")
 
 
 def _limits(container: dict[str, Any]) -> Iterator[str]:

@@ -24,7 +24,7 @@ def _unit(guest, peer):
 def test_the_unit_gets_images_from_a_peer_and_serves_before_the_kubelet_after_a_reboot(lab, guest, peer):
     first, second = (lab.registry.push(images.image(seed, [4 * MIB]), f"team/app{seed}") for seed in (1, 2))
     ids = {one: kubelet.pull(peer, one).image_id for one in (first, second)}
-    guest.wait_for("curl -sf http://127.0.0.1:29502/readyz")
+    guest.wait_for("curl -sf http://127.0.0.1:21502/readyz")
     lab.registry.forget()
 
     assert containerd.pull(guest, first) == [ids[first]]

@@ -144,7 +144,7 @@ def test_nodes_that_cannot_restore_a_hosts_file_are_named_within_a_full_quota(
         folder = node.machine.path(node.runtime.hosts) / "damaged.test"
         folder.mkdir()
         request.addfinalizer(partial(shutil.rmtree, folder))
-        (folder / "hosts.toml").write_text('[host."http://127.0.0.1:29500"]\ncapabilities = [\n')
+        (folder / "hosts.toml").write_text('[host."http://127.0.0.1:21500"]\ncapabilities = [\n')
 
     release.uninstall()
 

@@ -12,7 +12,7 @@ from lab.images import MIB
 from lab.process import CommandError, Process, wait_until
 from spegel_gossip.diagnostics.cluster.view import DEPARTURE_GRACE
 
-PEER_PORT, STATUS_PORT = 29501, 29502
+PEER_PORT, STATUS_PORT = 21501, 21502
 
 
 @pytest.fixture(scope="module")

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from spegel_gossip.pullpath.hosts.document import WantedMirror, add_mirror, remove_mirror
 from spegel_gossip.pullpath.hosts.entry import in_clear
 
-MIRROR = "http://127.0.0.1:29500"
+MIRROR = "http://127.0.0.1:21500"
 SETTINGS = ['server = "https://a"', "# [comment", "", 'client = [\n["a", "b"]\n]', "x = '''\n[host.x]\n'''"]
 TABLES = ['[host."https://b"]', "  [ host . 'http://[::1]:5' ] # ]\n  ca = '#'", "[header]", "# last"]
 FILES = st.builds(

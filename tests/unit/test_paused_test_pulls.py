@@ -32,7 +32,7 @@ class RecordingContainerd:
 
 @pytest.mark.parametrize(("is_paused", "pulls"), [(False, 1), (True, 0)])
 def test_containerd_gets_a_test_pull_unless_the_mirror_is_paused(is_paused, pulls):
-    containerd, path = RecordingContainerd(), SimpleNamespace(mirror=SimpleNamespace(port=29500))
+    containerd, path = RecordingContainerd(), SimpleNamespace(mirror=SimpleNamespace(port=21500))
     config, store = SimpleNamespace(containerd=ContainerdConfig()), SimpleNamespace(link=containerd)
     tester = make_second_opinion(config, path, store, lambda: is_paused).tester
     name = Reference("registry.test", "app", "v1", None)

@@ -42,7 +42,7 @@ def test_doctor_redacts_a_host_in_hosts_toml(tmp_path, tables, login):
     (tmp_path / "r.lan").mkdir()
     (tmp_path / "r.lan" / "hosts.toml").write_text(f'[host."https://{login}@cache.lan"]\n' * tables)
 
-    finding = str(check_mirror_is_first([tmp_path], Address("127.0.0.1", 29500)))
+    finding = str(check_mirror_is_first([tmp_path], Address("127.0.0.1", 21500)))
 
     assert "secret" not in finding
     assert "https://***@cache.lan" in finding

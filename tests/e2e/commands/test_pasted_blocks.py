@@ -133,7 +133,7 @@ def test_spegels_backup_is_restored_beside_the_files_that_were_added_since(
     backup = {f"_backup/{name}": text for name, text in originals.items()}
     terminal.reset(in_certs({"_default/hosts.toml": spegels} | added | backup))
     terminal.path(f"{CERTS}/_backup").mkdir(exist_ok=True)
-    mirror = HostsConfig(hosts_dir=ConfigPath((terminal.path(CERTS),)), mirror=Address("127.0.0.1", 29500))
+    mirror = HostsConfig(hosts_dir=ConfigPath((terminal.path(CERTS),)), mirror=Address("127.0.0.1", 21500))
     write_hosts(mirror)
 
     assert lost_by_pasting(terminal, ALIASES + RESTORE + RESTORE, shell) == []
@@ -206,4 +206,4 @@ def test_ports_are_reserved_in_the_last_file_and_no_other_file_is_applied(termin
 
     last, text = max(terminal.files().items())
     assert applied == f"-p {last}\n"
-    assert text.strip() == "net.ipv4.ip_local_reserved_ports = 30000-32767,29500-29503"
+    assert text.strip() == "net.ipv4.ip_local_reserved_ports = 30000-32767,21500-21503"

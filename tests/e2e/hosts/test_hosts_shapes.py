@@ -21,8 +21,8 @@ from lab.node import PROGRAM, Node
 from lab.process import Process, wait_until
 
 CONTAINERD_VERSIONS = BOTH
-TLS_PORT = 29501
-IPV6_LOOPBACK = "[::1]:29500"
+TLS_PORT = 21501
+IPV6_LOOPBACK = "[::1]:21500"
 
 # By folder; UPSTREAM is the registry's URL.
 SHAPES = {
@@ -95,7 +95,7 @@ def certs(lab: Lab) -> Iterator[Path]:
     directory.rmdir()
 
 
-@pytest.mark.parametrize("listen", ["127.0.0.1:29500", "[::]:29500", IPV6_LOOPBACK])
+@pytest.mark.parametrize("listen", ["127.0.0.1:21500", "[::]:21500", IPV6_LOOPBACK])
 def test_every_layout_tries_the_mirror_and_then_its_original_hosts(
     lab: Lab, certs: Path, listen: str
 ) -> None:

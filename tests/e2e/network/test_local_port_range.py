@@ -53,14 +53,14 @@ def start_error(port):
 
 
 @pytest.mark.parametrize(
-    ("port", "kind", "host"), [(29500, TCP, "127.0.0.1"), (29501, TCP, "::1"), (29501, UDP, "127.0.0.1")]
+    ("port", "kind", "host"), [(21500, TCP, "127.0.0.1"), (21501, TCP, "::1"), (21501, UDP, "127.0.0.1")]
 )
 def test_an_outgoing_connection_is_named_as_the_cause(node, tmp_path, port, kind, host):
     settings = {"cluster_key_file": None, "store": "layout", "state_dir": tmp_path}
     with node.entered(), ExitStack() as stack:
         connect_from(stack, node, port, kind, host)
         error, [failure] = start_error(port), [one for one in examine(settings) if one.level == "fail"]
-        tune(node, "1024 65535", "29500-29503")
+        tune(node, "1024 65535", "21500-21503")
         after_reserving = start_error(port)
 
     for text in (error, f"{failure.summary} {failure.remedy}"):
@@ -72,9 +72,9 @@ def test_an_outgoing_connection_is_named_as_the_cause(node, tmp_path, port, kind
 
 def test_a_listener_is_still_the_cause_if_it_has_connections(node):
     tune(node, "1024 65535")
-    with node.entered(), socket.create_server(("127.0.0.1", 29500)) as server:
+    with node.entered(), socket.create_server(("127.0.0.1", 21500)) as server:
         socket.create_connection(server.getsockname()).close()
-        assert "stop the process" in start_error(29500)
+        assert "stop the process" in start_error(21500)
 
 
 def test_doctor_warns_until_the_ports_are_reserved_or_out_of_range(node, tmp_path):
@@ -92,7 +92,7 @@ def test_doctor_warns_until_the_ports_are_reserved_or_out_of_range(node, tmp_pat
 
     try:
         wait_until((tmp_path / "admin.sock").exists, what="the mirror", logs=[mirror.log])
-        assert "ip_local_reserved_ports=29501,29500,29502`" in remedies("1024 65535", "29501")[0]
-        assert remedies("1024 65535", "80,29500-29503") == remedies("29503 65535", "") == []
+        assert "ip_local_reserved_ports=21501,21500,21502`" in remedies("1024 65535", "21501")[0]
+        assert remedies("1024 65535", "80,21500-21503") == remedies("21503 65535", "") == []
     finally:
         mirror.kill()

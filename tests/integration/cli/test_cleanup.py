@@ -82,7 +82,7 @@ def damaged_hosts(tmp_path):
     handler = signal.getsignal(signal.SIGTERM)
     file = tmp_path / "certs.d" / "registry.test" / "hosts.toml"
     file.parent.mkdir(parents=True)
-    file.write_text('[host."http://127.0.0.1:29500"]\ncapabilities = [\n')
+    file.write_text('[host."http://127.0.0.1:21500"]\ncapabilities = [\n')
     yield file
     signal.signal(signal.SIGTERM, handler)
 
@@ -107,7 +107,7 @@ def test_a_node_answers_only_once_its_hosts_file_is_restored(tmp_path, damaged_h
     with socket.create_server(("127.0.0.1", 0)) as taken:
         run_cli(["cleanup", "node", *where, f"--answer=127.0.0.1:{taken.getsockname()[1]}"])
 
-    assert not any("29500" in file.read_text() for file in tmp_path.rglob("hosts.toml"))
+    assert not any("21500" in file.read_text() for file in tmp_path.rglob("hosts.toml"))
 
 
 def test_only_the_daemonsets_deletion_ends_the_wait(monkeypatch):
@@ -174,5 +174,5 @@ def test_a_busy_answer_port_is_reported_with_its_flag(tmp_path: Path) -> None:
 
 
 def test_a_malformed_answer_address_is_reported_with_its_flag(tmp_path, capsys):
-    assert run_cli(["cleanup", "node", "--keep-hosts", f"--state-dir={tmp_path}", "--answer=29503"]) == 2
-    assert "--answer: '29503' is not ADDRESS:PORT" in capsys.readouterr().err
+    assert run_cli(["cleanup", "node", "--keep-hosts", f"--state-dir={tmp_path}", "--answer=21503"]) == 2
+    assert "--answer: '21503' is not ADDRESS:PORT" in capsys.readouterr().err

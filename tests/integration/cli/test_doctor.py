@@ -36,7 +36,7 @@ FINDINGS: FindingsShape = {
             "check": "peer-tcp",
             "level": "fail",
             "summary": "node-b\x1b[2J answers UDP but not TCP",
-            "remedy": "open TCP 29501 from this node to node-b",
+            "remedy": "open TCP 21501 from this node to node-b",
             "diff": "",
             "age_s": None,
         },
@@ -97,7 +97,7 @@ async def test_doctor_queries_the_running_node_and_prints_causes_before_effects(
     assert capsys.readouterr().out.splitlines() == [
         "ok    containerd answers",
         r"FAIL  node-b\x1b[2J answers UDP but not TCP",
-        "      open TCP 29501 from this node to node-b",
+        "      open TCP 21501 from this node to node-b",
     ]
     with tarfile.open(bundle) as archive:
         files = {entry.name: archive.extractfile(entry) for entry in archive}
@@ -174,10 +174,10 @@ async def start_node(nursery, directory, server, *, had_api_root=True, checks_re
         return {"image": IMAGE, "parts": [], "unfinished": 3.0, "had_api_root": had_api_root, "tag": tag}
 
     (directory / "r.lab").mkdir()
-    (directory / "r.lab" / "hosts.toml").write_text(f'server = "{server}"\n[host."http://127.0.0.1:29500"]\n')
+    (directory / "r.lab" / "hosts.toml").write_text(f'server = "{server}"\n[host."http://127.0.0.1:21500"]\n')
     path = model.PullPath(
         hosts_dirs=[directory],
-        mirror=Address("127.0.0.1", 29500),
+        mirror=Address("127.0.0.1", 21500),
         containerd_address=directory / "containerd.sock",
     )
     check = upstream.RegistryCheck(path, None, renews_manifests=False)

@@ -59,7 +59,7 @@ async def test_doctor_first_suggests_a_name_if_the_registry_lacks_this_one(tmp_p
     containerd = tmp_path / "containerd.sock"
     settings = {"containerd_address": str(containerd), "containerd_root": str(tmp_path)}
     pull_path = PullPath(
-        hosts_dirs=[tmp_path], mirror=Address("127.0.0.1", 29500), containerd_address=containerd
+        hosts_dirs=[tmp_path], mirror=Address("127.0.0.1", 21500), containerd_address=containerd
     )
     commands = {"/registry-check": RegistryCheck(pull_path, None, renews_manifests=False).serve}
     name = "docker.io/shop/api:v1"

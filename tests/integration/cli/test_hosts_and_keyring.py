@@ -98,12 +98,12 @@ def test_a_file_of_another_group_is_edited_and_restored_without_capabilities(tmp
         assert list(file.parent.iterdir()) == [file]
         return file.read_text()
 
-    assert "127.0.0.1:29500" in after("write")
+    assert "127.0.0.1:21500" in after("write")
     assert after("remove") == 'server = "https://docker.io"\n'
 
 
 def test_hosts_name_the_address_by_which_containerd_reaches_the_mirror(tmp_path: Path) -> None:
-    where = ["--hosts-dir", str(tmp_path), "--registry-listen", "10.0.0.1:29500"]
+    where = ["--hosts-dir", str(tmp_path), "--registry-listen", "10.0.0.1:21500"]
     assert run_cli(["hosts", "write", *where, "--mirror-address", "127.0.0.1:5"]) == 0
 
     assert '[host."http://127.0.0.1:5"]' in (tmp_path / "_default" / "hosts.toml").read_text()

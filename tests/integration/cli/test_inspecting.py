@@ -30,8 +30,8 @@ MEMBERS: MembersShape = {
             "boot": 1,
             "zone": "z1",
             "version": "0.1.0",
-            "addresses": ["10.0.0.1:29501", "[fd00::1]:29501"],
-            "address": "10.0.0.1:29501",
+            "addresses": ["10.0.0.1:21501", "[fd00::1]:21501"],
+            "address": "10.0.0.1:21501",
             "rtt_ms": None,
             "state_age_s": 3.0,
             "last_probe_age_s": None,
@@ -51,8 +51,8 @@ MEMBERS: MembersShape = {
             # The zone is untrusted text from another node.
             "zone": "\x1b[2J\x1b]0;owned\x07",
             "version": "",
-            "addresses": ["10.0.0.2:29501"],
-            "address": "10.0.0.2:29501",
+            "addresses": ["10.0.0.2:21501"],
+            "address": "10.0.0.2:21501",
             "rtt_ms": 1.25,
             "state_age_s": 3.0,
             "last_probe_age_s": None,
@@ -115,7 +115,7 @@ STATUS: StatusShape = {
     },
     "members": {"alive": 2},
     "records": {"owned": 4},
-    "listen": {"registry": "127.0.0.1:29500"},
+    "listen": {"registry": "127.0.0.1:21500"},
     "resident_bytes": 64 * 1024 * 1024,
     "zero_copy": True,
     "findings": [
@@ -123,7 +123,7 @@ STATUS: StatusShape = {
             "check": "peer-tcp",
             "level": "fail",
             "summary": "node-b answers UDP but not TCP",
-            "remedy": "open TCP 29501 from this node to node-b",
+            "remedy": "open TCP 21501 from this node to node-b",
             "diff": "",
             "age_s": 65.0,
         },
@@ -207,7 +207,7 @@ async def test_members_prints_one_row_per_member(run: Run) -> None:
     header, first, second = words(await run("members"))
 
     assert header[0] == "NAME"
-    assert first[:4] == ["node-a", "alive", "z1", "10.0.0.1:29501"]
+    assert first[:4] == ["node-a", "alive", "z1", "10.0.0.1:21501"]
     assert first[-2:] == ["this", "node"]
     assert first[header.index("SINCE") + 1] == "3s"  # its RTT is one word, its addresses are two
     assert second[-7:] == ["suspected", "by", "node-a;", "clock", "172800", "s", "behind"]
@@ -296,7 +296,7 @@ async def test_status_shows_problems(run: Run) -> None:
     output = await run("status")
 
     assert "yes; no seed reached" in output
-    assert "FAIL  node-b answers UDP but not TCP (for 1m5s)\n      open TCP 29501" in output
+    assert "FAIL  node-b answers UDP but not TCP (for 1m5s)\n      open TCP 21501" in output
     assert "the clocks agree" not in output
     assert "not connected (no socket)" in output
     assert "1h2m" in output

@@ -44,7 +44,7 @@ def test_a_pathological_hosts_file_is_reported_and_the_others_are_written(
     assert "odd.example" in done.stderr
     assert "Traceback" not in done.stderr
     assert (tmp_path / "odd.example" / "hosts.toml").read_bytes() == content
-    assert b"127.0.0.1:29500" in (tmp_path / "good.example" / "hosts.toml").read_bytes()
+    assert b"127.0.0.1:21500" in (tmp_path / "good.example" / "hosts.toml").read_bytes()
 
 
 @pytest.mark.parametrize("content", ODD.values(), ids=ODD.keys())

@@ -35,7 +35,7 @@ STATUS = cast(
                 "check": "peer-tcp",
                 "level": "fail",
                 "summary": "\x1b[2Jnode-b answers UDP but not TCP",
-                "remedy": "open TCP 29501",
+                "remedy": "open TCP 21501",
                 "age_s": None,
             },
         ],
@@ -72,7 +72,7 @@ def test_problems_are_shown_above_transfers_and_their_rates() -> None:
     frame = top.Frame()
     first, second = drawn(frame, 10 * MIB, now=5.0), drawn(frame, 20 * MIB, now=7.0)
 
-    assert first.splitlines()[1:3] == [r"\x1b[2Jnode-b answers UDP but not TCP", "  open TCP 29501"]
+    assert first.splitlines()[1:3] == [r"\x1b[2Jnode-b answers UDP but not TCP", "  open TCP 21501"]
     assert "/s" not in first
     assert "21.0 MB of 41.9 MB" in second
     assert "5.2 MB/s" in second

@@ -17,7 +17,7 @@ from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.util.findings import Check, Level
 
 FAILURES = [
-    SeedFailure("10.0.0.2:29501", "it has another cluster key", "give both the same"),
+    SeedFailure("10.0.0.2:21501", "it has another cluster key", "give both the same"),
     SeedFailure("--seed node-9", "node-9 does not resolve", "correct it"),
 ]
 AWAY = Availability(is_connected=False, is_readable=True, problem=Explanation("containerd is away: start it"))
@@ -74,7 +74,7 @@ async def test_an_unresponsive_seed_delays_readiness_by_one_second(
     assert node.check().is_ready
     [reason] = node.check().reasons
     assert "no seed reached" in reason
-    assert "10.0.0.2:29501: it has another cluster key" in reason
+    assert "10.0.0.2:21501: it has another cluster key" in reason
     [finding] = node.findings()
     assert (finding.check, finding.level) == (Check.SEEDS, Level.FAIL)
     assert finding.remedy == "give both the same; correct it"
@@ -82,14 +82,14 @@ async def test_an_unresponsive_seed_delays_readiness_by_one_second(
 
 async def test_an_isolated_restarted_node_lists_its_former_peers(autojump_clock: MockClock) -> None:
     company = [False]
-    node = readiness(former_peers=["10.0.0.2:29501"], company=company)
+    node = readiness(former_peers=["10.0.0.2:21501"], company=company)
     node.listening(trio.current_time())
     await trio.sleep(SEED_TIMEOUT)
 
     [finding] = node.findings()
     # The former peers may have been removed permanently.
     assert (finding.check, finding.level) == (Check.SEEDS, Level.WARN)
-    assert "10.0.0.2:29501" in finding.summary
+    assert "10.0.0.2:21501" in finding.summary
     assert "no action is needed" in finding.remedy
     [reason] = node.check().reasons
     assert reason.startswith(finding.summary)

@@ -76,7 +76,7 @@ def doctor(tmp_path):
         (tmp_path / "registry.test" / "hosts.toml").write_text(hosts)
         path = PullPath(
             hosts_dirs=[tmp_path],
-            mirror=Address("127.0.0.1", 29500),
+            mirror=Address("127.0.0.1", 21500),
             containerd_address=tmp_path / "containerd.sock",
         )
         checker = RegistryCheck(path, None, renews_manifests=renews)

@@ -27,7 +27,7 @@ async def test_the_root_reports_the_api_version(client: HttpClient, method: str)
 
 @pytest.mark.parametrize("target", ["/v2/", "/readyz", "/livez"])
 async def test_an_absolute_url_is_treated_like_its_path(client: HttpClient, target: str) -> None:
-    reply = await client.ask(f"http://127.0.0.1:29500{target}")
+    reply = await client.ask(f"http://127.0.0.1:21500{target}")
 
     assert (reply.status, reply.body) == (200, (await client.ask(target)).body)
 

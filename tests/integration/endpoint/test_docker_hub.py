@@ -14,7 +14,7 @@ from spegel_gossip.probes.results import NO_RESULT, Contact, ProbeKind, ProbeOut
 from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.swim.address import Address
 
-MIRROR = '[host."http://127.0.0.1:29500"]\n'
+MIRROR = '[host."http://127.0.0.1:21500"]\n'
 CACHE = '[host."https://cache.test"]\n'
 HUB = '[host."https://registry-1.docker.io"]\n'
 GOOGLE = '[host."https://mirror.gcr.io"]\n'
@@ -28,7 +28,7 @@ class Node(LoneResolver):
     def __init__(self, directory):
         self.directory, self.redirected, self.asked, self.delay = directory, set(), [], 0
         self.prober = PullPath(
-            hosts_dirs=[directory], mirror=Address("127.0.0.1", 29500), containerd_address=directory / "none"
+            hosts_dirs=[directory], mirror=Address("127.0.0.1", 21500), containerd_address=directory / "none"
         ).prober
         super().__init__(
             RegistryConfig(), probe=self._probe, endpoints_of=self.prober.endpoints_of, second_opinion=None
@@ -82,7 +82,7 @@ async def node(nursery, virtual_time, tmp_path):
         ("_default", MIRROR + GOOGLE, "own.test", False),
         ("_default", MIRROR + CACHE, "registry-1.docker.io", False),
         ("own.test", f"unreadable = {'[' * 200}{']' * 200}\n{MIRROR}", "own.test", False),
-        ("own.test", 'server = "http://127.0.0.1:29500"\n[host]', "own.test", True),
+        ("own.test", 'server = "http://127.0.0.1:21500"\n[host]', "own.test", True),
         ("hub.test", f'server = "https://Registry-1.Docker.io.:443"\n{MIRROR}', "hub.test", True),
         ("hub.test", MIRROR + HUB, "hub.test", False),
     ],

@@ -20,7 +20,7 @@ from spegel_gossip.net.callers import ip_of
 from spegel_gossip.net.http.server import HttpServer
 from spegel_gossip.swim.address import Address
 
-MIRROR = Address("127.0.0.1", 29500)
+MIRROR = Address("127.0.0.1", 21500)
 POD, NODE, LISTED, STRANGER = "127.0.0.1", "127.0.0.2", "127.0.1.7", "127.0.0.3"
 SECOND_ADDRESS = "127.0.0.4"
 """An address of the node that the pod is not told."""
@@ -88,7 +88,7 @@ class GuardedPod:
         return (await self.ask(source, path, **options)).startswith("HTTP/1.1 200")
 
     def check(self, listener="10.42.0.2"):
-        listen = Address(listener, 29500)
+        listen = Address(listener, 21500)
         config = NodeConfig(node_name="own", plaintext=True, registry_listen=listen, mirror_address=MIRROR)
         return HostPortCheck(config, self.guard, on_recovered=lambda _: None)
 

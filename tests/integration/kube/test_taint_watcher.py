@@ -155,7 +155,7 @@ async def test_three_of_the_members_with_the_setting_watch_and_others_replace_th
     assert counts == [WATCHERS, WATCHERS, 2]
 
 
-NODES = [ReportingMember(f"n{n}", Address(f"10.0.{n // 250}.{n % 250}", 29501)) for n in range(500)]
+NODES = [ReportingMember(f"n{n}", Address(f"10.0.{n // 250}.{n % 250}", 21501)) for n in range(500)]
 ADDRESSES = [node.address for node in NODES]
 
 
@@ -188,7 +188,7 @@ async def test_few_listed_mirrors_watch_if_none_has_peers(nodes, seeds, watchers
     assert sum([await ranking_of(one, [one.detail()], listed).is_watcher() for one in nodes]) == watchers
 
 
-@pytest.mark.parametrize("listed", [[Address("192.0.2.1", 29501)], []], ids=["the seed is gone", "no DNS"])
+@pytest.mark.parametrize("listed", [[Address("192.0.2.1", 21501)], []], ids=["the seed is gone", "no DNS"])
 async def test_mirrors_that_are_not_listed_take_turns(listed, autojump_clock):
     counts, turns = [], []
 

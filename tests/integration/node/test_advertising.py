@@ -15,7 +15,7 @@ from spegel_gossip.node.advertising import INITIAL_SEED_TIMEOUT, AddressSelector
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check
 
-PORT = 29501
+PORT = 21501
 SEED = Address("10.0.0.1", PORT)
 LATER = Address("192.168.0.1", PORT)
 

@@ -19,7 +19,7 @@ async def test_a_taken_port_is_refused_with_the_flag_and_a_remedy() -> None:
 
 async def test_an_address_of_another_machine_is_refused() -> None:
     with pytest.raises(ConfigError, match="use an address of this node"):
-        listen("--registry-listen", Address("198.51.100.1", 29500))
+        listen("--registry-listen", Address("198.51.100.1", 21500))
 
 
 def status_hosts(host, port, *, loopback=True):

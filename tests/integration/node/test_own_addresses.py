@@ -10,7 +10,7 @@ from spegel_gossip.errors import ConfigError
 from spegel_gossip.node.advertising import connected_networks, own_addresses
 from spegel_gossip.swim.address import Address
 
-PORT = 29501
+PORT = 21501
 
 
 def test_a_specific_bind_address_is_advertised() -> None:

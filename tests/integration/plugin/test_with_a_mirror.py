@@ -18,7 +18,7 @@ WHY = ("why", "api", "-n", "shop")
 REVIEW = "review the bundle's contents before you share it"
 CRASHING = {
     "state": {"waiting": {"reason": "CrashLoopBackOff"}},
-    "last": {"terminated": {"exitCode": 1, "message": "starting\nport 29501 is in use\n"}},
+    "last": {"terminated": {"exitCode": 1, "message": "starting\nport 21501 is in use\n"}},
 }
 
 
@@ -30,7 +30,7 @@ def test_doctor_adds_the_pods_to_the_report_and_gives_one_verdict(cluster, plugi
     assert result.code == 1
     assert "1 of 1 member checked" in result.stdout
     assert "FAIL  pods: the mirror's pod is crashing on n2\n" in result.stdout
-    assert "container mirror exited with 1: port 29501 is in use" in result.stdout
+    assert "container mirror exited with 1: port 21501 is in use" in result.stdout
     assert re.findall(r"(?m)^(?:healthy|working|unhealthy).*", result.stdout) == [
         "unhealthy: the mirror's pod needs attention on 1 of 2 nodes"
     ]

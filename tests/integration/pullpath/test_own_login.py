@@ -19,7 +19,7 @@ PLAIN = 'username = "user"\npassword = "pässword"\n'
 
 @pytest.fixture
 def node(tmp_path):
-    def start(config, hosts="", *, unseen="", has_cri=True, port=29500, **path):
+    def start(config, hosts="", *, unseen="", has_cri=True, port=21500, **path):
         (folder := tmp_path / "certs.d" / "docker.io").mkdir(parents=True, exist_ok=True)
         (folder / "hosts.toml").write_text(f'{hosts}\n[host."http://127.0.0.1:{port}"]\n')
         (tmp_path / "config.toml").write_text(f"version = 3\n{config}", encoding="utf-8")
@@ -28,7 +28,7 @@ def node(tmp_path):
         return OwnLogins(
             PullPath(
                 hosts_dirs=[folder.parent],
-                mirror=Address("127.0.0.1", 29500),
+                mirror=Address("127.0.0.1", 21500),
                 containerd_address=tmp_path / "socket",
                 **{"configuration": lambda: known} | path,
             )

@@ -19,7 +19,7 @@ def node(name, *, labels=None, taints=(), is_ready=True):
     }
 
 
-def mirror_pod(node, *, namespace="spegel-gossip", release="mirror", state=RUNNING, last=None, port=29502):
+def mirror_pod(node, *, namespace="spegel-gossip", release="mirror", state=RUNNING, last=None, port=21502):
     is_ready = state == RUNNING
     labels = {"app.kubernetes.io/component": "mirror", "app.kubernetes.io/instance": release}
     container = {

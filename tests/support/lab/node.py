@@ -20,9 +20,9 @@ from lab.cover import cover_in
 from lab.network import API_SERVER_ADDRESS, Namespace
 from lab.process import WAIT_TIMEOUT, CommandError, Process, run, tail, wait_until
 
-MIRROR_PORT = 29500
-PEER_PORT = 29501
-STATUS_PORT = 29502
+MIRROR_PORT = 21500
+PEER_PORT = 21501
+STATUS_PORT = 21502
 
 SOME_KEY = f"sha256:{0:064x}"
 """An arbitrary key for querying ring owners. With up to three nodes, every node owns every key."""

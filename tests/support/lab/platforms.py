@@ -16,7 +16,7 @@ DISCARDS = "discard_unpacked_layers = true"
 LOCAL_PULLS = "max_concurrent_downloads = 10"
 """This also selects the local pull path, on which containerd splits a `config_path` list."""
 
-MIRROR = "http://127.0.0.1:29500"
+MIRROR = "http://127.0.0.1:21500"
 HUB_AS_HOST = 'server = "https://docker.io"\n[host."https://registry-1.docker.io"]\n'
 
 

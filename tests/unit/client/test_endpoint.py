@@ -22,15 +22,15 @@ def test_a_registry_name_maps_to_its_url(registry: str, plain_http: bool, url: s
 
 
 def test_mirrors_come_first_in_order_and_use_only_their_own_credentials() -> None:
-    endpoints = endpoints_of("docker.io", mirrors=["http://127.0.0.1:29500/", "https://cache.example/hub"])
+    endpoints = endpoints_of("docker.io", mirrors=["http://127.0.0.1:21500/", "https://cache.example/hub"])
 
     assert [endpoint.url for endpoint in endpoints] == [
-        "http://127.0.0.1:29500",
+        "http://127.0.0.1:21500",
         "https://cache.example/hub",
         "https://registry-1.docker.io",
     ]
     assert [endpoint.credentials_name for endpoint in endpoints] == [
-        "127.0.0.1:29500",
+        "127.0.0.1:21500",
         "cache.example",
         "docker.io",
     ]
@@ -62,7 +62,7 @@ def test_the_path_of_a_mirror_may_be_within_the_api_or_before_it(
 
 @pytest.mark.parametrize(
     "text",
-    ["127.0.0.1:29500", "ftp://x", "http://", "http://a/?b=c", "http://u:p@a", "http://[", "http://a:70636"],
+    ["127.0.0.1:21500", "ftp://x", "http://", "http://a/?b=c", "http://u:p@a", "http://[", "http://a:70636"],
 )
 def test_an_invalid_mirror_url_is_rejected(text: str) -> None:
     with pytest.raises(ConfigError, match="--mirror"):

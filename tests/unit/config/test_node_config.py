@@ -35,10 +35,10 @@ ANY_V4 = "0.0.0.0"  # noqa: S104 - not bound
         ("10.0.0.7", SeedAddress("10.0.0.7")),
         ("10.0.0.7:1", SeedAddress("10.0.0.7", 1)),
         ("node-1.example", SeedAddress("node-1.example")),
-        ("node-1:29501", SeedAddress("node-1", 29501)),
+        ("node-1:21501", SeedAddress("node-1", 21501)),
         ("fd00::7", SeedAddress("fd00::7")),
         ("[fd00::7]", SeedAddress("fd00::7")),
-        ("[fd00::7]:29501", SeedAddress("fd00::7", 29501)),
+        ("[fd00::7]:21501", SeedAddress("fd00::7", 21501)),
         ("svc.ns.svc.cluster.local.", SeedAddress("svc.ns.svc.cluster.local.")),
     ],
 )
@@ -74,8 +74,8 @@ def test_an_invalid_seed_is_rejected(text: str) -> None:
 @pytest.mark.parametrize(
     ("text", "address"),
     [
-        ("127.0.0.1:29500", Address("127.0.0.1", 29500)),
-        ("[::]:29501", Address("::", 29501)),
+        ("127.0.0.1:21500", Address("127.0.0.1", 21500)),
+        ("[::]:21501", Address("::", 21501)),
         ("[::1]:65535", Address("::1", 65535)),
     ],
 )
@@ -87,11 +87,11 @@ def test_a_listen_address_is_an_ip_and_a_port(text: str, address: Address) -> No
     "text",
     [
         "",
-        "29500",
-        ":29500",
+        "21500",
+        ":21500",
         "127.0.0.1",
-        "localhost:29500",
-        "::1:29500",
+        "localhost:21500",
+        "::1:21500",
         "127.0.0.1:0",
         "127.0.0.1:99999",
         "[::1]",
@@ -103,7 +103,7 @@ def test_an_invalid_listen_address_is_rejected_with_an_example(text: str) -> Non
 
 
 @pytest.mark.parametrize(
-    "text", ["", "node-1", "10.0.0.1:29501", ANY_V4, "::", "224.0.0.1", "fe80::1", "fd00::1%eth0"]
+    "text", ["", "node-1", "10.0.0.1:21501", ANY_V4, "::", "224.0.0.1", "fe80::1", "fd00::1%eth0"]
 )
 def test_an_address_that_others_cannot_reach_is_not_advertised(text: str) -> None:
     with pytest.raises(ConfigError):
@@ -312,8 +312,8 @@ def test_a_dns_seed_may_be_the_name_of_srv_records() -> None:
 def test_only_a_mirror_in_a_pod_is_behind_a_host_port(listener, mirror, host_address, expected) -> None:
     config = NodeConfig(
         plaintext=True,
-        registry_listen=Address(listener, 29500),
-        mirror_address=Address(mirror, 29500),
+        registry_listen=Address(listener, 21500),
+        mirror_address=Address(mirror, 21500),
         host_address=host_address,
     )
 

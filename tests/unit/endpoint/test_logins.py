@@ -20,7 +20,7 @@ BY_DIGEST = ManifestRequest(REGISTRY, "app", Digest.of(b""))
 
 def request(method="GET", target="/", **headers):
     return Request(
-        method, target, {"host": "127.0.0.1:29500", "accept": f"{MANIFEST}, */*", **headers}, 0, True
+        method, target, {"host": "127.0.0.1:21500", "accept": f"{MANIFEST}, */*", **headers}, 0, True
     )
 
 

@@ -25,7 +25,7 @@ def refusal(path, ns=None):
 @pytest.mark.parametrize(
     ("target", "path"),
     [
-        ("http://127.0.0.1:29500/v2/", "/v2/"),
+        ("http://127.0.0.1:21500/v2/", "/v2/"),
         ("HTTPS://[::1]/v2/a/manifests/b://c", "/v2/a/manifests/b://c"),
         ("http://host", "/"),
         ("/v2/", "/v2/"),

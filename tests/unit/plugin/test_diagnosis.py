@@ -29,7 +29,7 @@ HIDDEN = (
     'failed to do request: Head "registry-error:see the log": unsupported protocol scheme "registry-error"'
 )
 HIDDEN_DOWNLOAD = (
-    f"{DOWNLOAD} unexpected status code http://127.0.0.1:29500/v2/app/blobs/sha256:0123?ns=registry.test: "
+    f"{DOWNLOAD} unexpected status code http://127.0.0.1:21500/v2/app/blobs/sha256:0123?ns=registry.test: "
     "502 Bad Gateway: the mirror left this download to the registry, which failed too"
 )
 HELD = {
@@ -538,7 +538,7 @@ def test_words_that_a_server_has_chosen_do_not_decide_the_cause(phrase):
     ("error", "is_named"),
     [
         ('failed to do request: Head "https://cache.test/v2/?ns=registry.test": connection refused', True),
-        (f"{DOWNLOAD} content at http://127.0.0.1:29500/v2/?ns=registry.test not found: not found", False),
+        (f"{DOWNLOAD} content at http://127.0.0.1:21500/v2/?ns=registry.test not found: not found", False),
     ],
 )
 def test_a_host_from_hosts_toml_is_named_only_if_the_request_to_it_failed(error, is_named):

@@ -7,9 +7,9 @@ from spegel_gossip.pullpath.entries import Entries
 from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.swim.address import Address
 
-BARE = '[host."http://127.0.0.1:29500"]\n'
+BARE = '[host."http://127.0.0.1:21500"]\n'
 MARKED = f'{BARE}header = {{Cookie = "spegel-gossip=1"}}\n'
-AS_ON_GKE = f'{BARE}[host."http://127.0.0.1:29500".header]\nCookie = ["spegel-gossip=1"]\n'
+AS_ON_GKE = f'{BARE}[host."http://127.0.0.1:21500".header]\nCookie = ["spegel-gossip=1"]\n'
 WITH_TLS = f'{MARKED.replace("http:", "https:")}ca = "hosts.toml"\nspegel_gossip_certificate = "PEM"\n'
 
 
@@ -19,7 +19,7 @@ def path_with(tmp_path):
         for name, text in files.items():
             (tmp_path / name).mkdir()
             (tmp_path / name / "hosts.toml").write_text(text)
-        mirror = Address("127.0.0.1", 29500)
+        mirror = Address("127.0.0.1", 21500)
         return PullPath(hosts_dirs=[tmp_path], mirror=mirror, containerd_address=tmp_path / "none")
 
     return make

@@ -26,6 +26,6 @@ def test_a_pod_sees_the_nodes_files_only_through_its_mounts(path, visible):
 
 
 def test_probes_use_the_nodes_ca_bundle_even_without_its_resolver(tmp_path):
-    path = PullPath(hosts_dirs=[], mirror=Address("127.0.0.1", 29500), containerd_address=tmp_path / "none")
+    path = PullPath(hosts_dirs=[], mirror=Address("127.0.0.1", 21500), containerd_address=tmp_path / "none")
 
     assert path.view("registry.test").root == node_files.NODE_ROOT

@@ -9,7 +9,7 @@ from spegel_gossip.stores.layout.directory import LayoutDirectory
 from spegel_gossip.stores.layout.store import LayoutStore
 from spegel_gossip.stores.layout.watcher import LayoutConfig
 
-NAME = TagName.parse("127.29.1.7:29500/demo/app:v1")
+NAME = TagName.parse("127.29.1.7:21500/demo/app:v1")
 SIZE = 600_000
 
 

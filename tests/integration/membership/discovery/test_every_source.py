@@ -19,7 +19,7 @@ from spegel_gossip.membership.discovery.seeds import DiscoveryError, NamedSeeds,
 from spegel_gossip.membership.discovery.srv import SrvSeeds
 from spegel_gossip.swim.address import Address
 
-PORT = 29501
+PORT = 21501
 SEED = Address("10.0.0.1", PORT)
 OTHER = Address("10.0.0.9", PORT)
 HOST = "seed.example"

@@ -17,7 +17,7 @@ from spegel_gossip.membership.discovery.kubernetes import KubernetesSeeds
 from spegel_gossip.membership.discovery.seeds import DiscoveryError
 from spegel_gossip.swim.address import Address
 
-PORT = 29501
+PORT = 21501
 A, B, C = (Address(f"10.0.0.{number}", PORT) for number in (1, 2, 3))
 SOON = 0.01
 SLICE = api.slice_of("peers-x", "10.0.0.1", "10.0.0.2")

@@ -18,7 +18,7 @@ from spegel_gossip.membership.discovery.seeds import (
 )
 from spegel_gossip.swim.address import Address
 
-PORT = 29501
+PORT = 21501
 
 
 class Names(trio.abc.HostnameResolver):

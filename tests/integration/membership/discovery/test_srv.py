@@ -24,15 +24,15 @@ async def seeds_of(nursery: trio.Nursery, *servers: NameServer) -> SrvSeeds:
 
 
 async def test_each_target_is_a_seed_with_its_own_port(nursery: trio.Nursery) -> None:
-    server = NameServer(replying(("10.0.0.1", 29501), ("10.0.0.2", 7)), None)
+    server = NameServer(replying(("10.0.0.1", 21501), ("10.0.0.2", 7)), None)
     seeds = await seeds_of(nursery, server)
 
-    assert await seeds.find() == [Address("10.0.0.1", 29501), Address("10.0.0.2", 7)]
+    assert await seeds.find() == [Address("10.0.0.1", 21501), Address("10.0.0.2", 7)]
     assert seeds.name == f"--seed-dns {NAME}"
 
 
 async def test_a_truncated_response_is_retried_over_tcp(nursery: trio.Nursery) -> None:
-    many = [(f"10.0.{number}.1", 29501) for number in range(200)]
+    many = [(f"10.0.{number}.1", 21501) for number in range(200)]
     server = NameServer(replying(flags=TRUNCATED), replying(*many))
     seeds = await seeds_of(nursery, server)
 
@@ -49,11 +49,11 @@ async def test_a_failing_name_server_falls_back_to_the_next(
     servers = [
         NameServer(replying(flags=REFUSED), None),
         NameServer(lambda _: b"lies", None),
-        NameServer(replying(("10.0.0.1", 29501)), None),
+        NameServer(replying(("10.0.0.1", 21501)), None),
     ]
     seeds = await seeds_of(nursery, *servers)
 
-    assert await seeds.find() == [Address("10.0.0.1", 29501)]
+    assert await seeds.find() == [Address("10.0.0.1", 21501)]
     assert trio.current_time() < QUERY_TIMEOUT
 
 

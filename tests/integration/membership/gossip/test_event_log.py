@@ -17,7 +17,7 @@ from spegel_gossip.swim.events import (
 )
 from spegel_gossip.swim.member import Member, MemberRecord, MemberState
 
-ADDRESS = Address("10.0.0.1", 29501)
+ADDRESS = Address("10.0.0.1", 21501)
 
 
 def member(name: str) -> Member:

@@ -8,7 +8,7 @@ from spegel_gossip.membership.gossip.inbound import ConnectBack, InboundCheck, r
 from spegel_gossip.membership.gossip.tcp_watch import TcpFault
 from spegel_gossip.swim.address import Address
 
-OWN = Address("10.0.0.1", 29501)
+OWN = Address("10.0.0.1", 21501)
 FAILS = TcpFault.NO_CONNECTION
 NO_RESPONSE = object()
 
@@ -21,7 +21,7 @@ NO_RESPONSE = object()
         ({"b": FAILS, "c": FAILS, "d": None}, OWN.host, "bcd", None),
         ({"b": NO_RESPONSE, "c": NO_RESPONSE}, OWN.host, "bc", None),
         ({"b": None}, "10.9.9.9", "b", None),
-        ({"b": FAILS}, OWN.host, "bb", "allow TCP port 29501 from the other nodes to this node"),
+        ({"b": FAILS}, OWN.host, "bb", "allow TCP port 21501 from the other nodes to this node"),
         ({"b": NO_RESPONSE, "c": FAILS}, "10.9.9.9", "bc", "set --advertise-address 10.9.9.9 on this node"),
     ],
 )

@@ -25,7 +25,7 @@ from spegel_gossip.swim.engine import Swim
 from spegel_gossip.swim.exchanges import at_once
 from spegel_gossip.swim.member import MemberRecord
 
-OWN, SEED, *GONE = (Address(f"10.0.0.{number}", 29501) for number in range(1, 53))
+OWN, SEED, *GONE = (Address(f"10.0.0.{number}", 21501) for number in range(1, 53))
 ROUND_TRIP = 0.01
 HOUR = 3600.0
 
@@ -209,7 +209,7 @@ async def test_an_isolated_node_tries_every_cached_member_and_then_slows_down(au
 
 @pytest.mark.parametrize(("nodes", "members"), [(200, 1), (2_000, 2_000)], ids=["closed port", "joined"])
 async def test_a_large_cluster_shares_a_bounded_rate_of_lookups(autojump_clock, node, nodes, members):
-    node.listed = [Address(f"10.1.{number // 250}.{number % 250}", 29501) for number in range(nodes)]
+    node.listed = [Address(f"10.1.{number // 250}.{number % 250}", 21501) for number in range(nodes)]
     node.further_members = members - 1
     node.start()
     await trio.sleep(3 * NEW_NODE_PERIOD)

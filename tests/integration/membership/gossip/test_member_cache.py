@@ -12,7 +12,7 @@ from spegel_gossip.membership.gossip.joining import CACHE_FILE, MAX_CACHED_ADDRE
 from spegel_gossip.swim.address import Address
 
 NOW = 1_800_000_000.0
-ADDRESSES = (Address("10.0.0.1", 29501), Address("fd00::1", 29501))
+ADDRESSES = (Address("10.0.0.1", 21501), Address("fd00::1", 21501))
 
 
 def test_addresses_and_boot_survive_a_restart(tmp_path: Path) -> None:
@@ -103,7 +103,7 @@ def test_no_half_written_file_is_left(tmp_path: Path) -> None:
     cache.save_addresses(ADDRESSES)
 
     assert [path.name for path in tmp_path.iterdir()] == [CACHE_FILE]
-    assert json.loads((tmp_path / CACHE_FILE).read_bytes())["addresses"][0] == ["10.0.0.1", 29501]
+    assert json.loads((tmp_path / CACHE_FILE).read_bytes())["addresses"][0] == ["10.0.0.1", 21501]
 
 
 def test_the_cache_is_bounded(tmp_path: Path) -> None:

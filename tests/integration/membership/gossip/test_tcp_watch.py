@@ -26,7 +26,7 @@ from spegel_gossip.net.wire.keyring import Keyring
 from spegel_gossip.net.wire.tls import DerivedTls, derive_identity
 from spegel_gossip.swim.address import Address
 
-ADDRESS = Address("10.0.0.1", 29501)
+ADDRESS = Address("10.0.0.1", 21501)
 
 
 def blocked(name: str, fault: TcpFault = TcpFault.NO_CONNECTION) -> TcpFailure:

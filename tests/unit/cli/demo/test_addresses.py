@@ -10,7 +10,7 @@ def test_every_node_has_its_own_address_and_the_default_ports() -> None:
     nodes = find_addresses(4)
 
     assert len({node.peers.host for node in nodes}) == 4
-    assert {node.registry.port for node in nodes} == {29500}
+    assert {node.registry.port for node in nodes} == {21500}
     assert all(node.registry.host.startswith("127.29.") for node in nodes)
 
 

@@ -33,7 +33,7 @@ def test_docker_needs_its_containerd_store_and_its_own_directory(
     assert problem in str(finding)
 
 
-OURS = '[host."http://127.0.0.1:29500"]\n'
+OURS = '[host."http://127.0.0.1:21500"]\n'
 INSECURE, MIRRORS = "insecure-registries", "registry-mirrors"
 
 
@@ -60,7 +60,7 @@ def test_a_setting_that_the_mirrors_entry_turns_off_is_named(tmp_path, settings,
         (tmp_path / name).mkdir()
         (tmp_path / name / "hosts.toml").write_text(text)
 
-    found = [*docker.check_daemon_settings(Address("127.0.0.1", 29500), daemon_file=file, hosts_dir=tmp_path)]
+    found = [*docker.check_daemon_settings(Address("127.0.0.1", 21500), daemon_file=file, hosts_dir=tmp_path)]
 
     assert [next(iter(settings)) in one.summary for one in found] == [True] * is_lost
     assert all("`docker build`" in one.summary for one in found)

@@ -19,7 +19,7 @@ class Network:
     def join(self, name, seconds, zone=""):
         """None means that the member accepts no connection."""
         self.paths[name] = seconds
-        self.distances.put(Peer(name, zone, (Address("10.0.0.1", 29501),)))
+        self.distances.put(Peer(name, zone, (Address("10.0.0.1", 21501),)))
 
     async def _measure(self, peer):
         self.connections.append(peer.name)

@@ -15,7 +15,7 @@ DAY = 86_400.0
 
 
 def member(name: str, state: MemberState = MemberState.ALIVE) -> MemberDetail:
-    address = Address(f"10.0.0.{ord(name[-1])}", 29501)
+    address = Address(f"10.0.0.{ord(name[-1])}", 21501)
     return MemberDetail(
         member=Member(MemberRecord(name, 1, (address,)), state, 1),
         address=address,
@@ -60,8 +60,8 @@ def test_a_closed_tcp_port_is_named_with_its_remedy() -> None:
     [finding] = problems(B, C, failures=(failure(C),))
     assert finding.check is Check.PEER_TCP
     assert finding.level is Level.FAIL
-    assert finding.summary == "node-c is unreachable over TCP at 10.0.0.99:29501: the connection fails"
-    assert finding.remedy == "allow TCP port 29501 from this node to node-c"
+    assert finding.summary == "node-c is unreachable over TCP at 10.0.0.99:21501: the connection fails"
+    assert finding.remedy == "allow TCP port 21501 from this node to node-c"
 
 
 def test_members_with_the_same_fault_share_a_finding() -> None:
@@ -93,7 +93,7 @@ def test_a_fresh_block_of_both_protocols_names_both_and_not_the_cpu(failures, wa
 
     [remedy] = [one.remedy for one in found if one.remedy]
     assert "UDP" in remedy
-    assert "TCP port 29501" in remedy
+    assert "TCP port 21501" in remedy
     assert [one.summary for one in found if "respond over" in one.summary] == []
 
 
@@ -106,7 +106,7 @@ def test_poor_health_points_to_the_cpu_only_while_some_probes_fail_and_others_su
 def test_blocked_udp_is_distinguished_from_blocked_tcp() -> None:
     [finding] = problems(replace(B, is_udp_blocked=True, missed_acks=5), C)
     assert finding.check is Check.PEER_UDP
-    assert "UDP port 29501" in finding.remedy
+    assert "UDP port 21501" in finding.remedy
 
 
 def test_a_dead_member_is_distinguished_from_local_isolation() -> None:
@@ -115,7 +115,7 @@ def test_a_dead_member_is_distinguished_from_local_isolation() -> None:
     assert (finding.check, finding.level, finding.age) == (Check.MEMBERS, Level.WARN, 1.0)
     [finding] = problems(*dead)
     assert (finding.check, finding.level) == (Check.MEMBERS, Level.FAIL)
-    assert "allow UDP and TCP port 29501" in finding.remedy
+    assert "allow UDP and TCP port 21501" in finding.remedy
 
 
 def test_the_warning_about_a_dead_member_expires_after_two_hours() -> None:
@@ -154,9 +154,9 @@ def test_two_deaths_a_day_apart_are_not_reported_as_isolation() -> None:
 
 
 def test_a_name_conflict_reports_the_other_address() -> None:
-    [finding] = problems(B, conflicts=(NameConflict(Address("10.0.0.9", 29501), 7),))
+    [finding] = problems(B, conflicts=(NameConflict(Address("10.0.0.9", 21501), 7),))
     assert finding.check is Check.NODE_NAME
-    assert "10.0.0.9:29501" in finding.summary
+    assert "10.0.0.9:21501" in finding.summary
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from spegel_gossip.pullpath.hosts.plan import HostsState
 from spegel_gossip.pullpath.hosts.values import ConfigPath
 from spegel_gossip.swim.address import Address
 
-MIRROR = Address("127.0.0.1", 29500)
+MIRROR = Address("127.0.0.1", 21500)
 BEFORE = {"docker.io/hosts.toml": b'server = "https://mirror.corp"  # ours\n', "quay.io/ca.crt": b"ca"}
 SPEGELS = """\
 [host.'http://10.0.0.7:30020']
@@ -73,14 +73,14 @@ def test_migrating_in_the_documented_order_loses_no_configuration(config: HostsC
     spegel.configure()
 
     write_hosts(config)
-    assert hosts_in(config, "_default") == ["127.0.0.1:29500", "10.0.0.7:30020"]
+    assert hosts_in(config, "_default") == ["127.0.0.1:21500", "10.0.0.7:30020"]
     spegel.configure()  # one of its pods restarts
     write_hosts(config)
-    assert hosts_in(config, "_default") == ["127.0.0.1:29500", "10.0.0.7:30020"]
+    assert hosts_in(config, "_default") == ["127.0.0.1:21500", "10.0.0.7:30020"]
     spegel.clean_up()
     write_hosts(config)
 
-    assert hosts_in(config, "docker.io") == ["127.0.0.1:29500"]
+    assert hosts_in(config, "docker.io") == ["127.0.0.1:21500"]
     assert {entry.state for entry in show_hosts(config)} == {HostsState.CURRENT}
     assert not any("Spegel" in entry.note for entry in show_hosts(config))
     remove_hosts(config)
@@ -114,4 +114,4 @@ def test_a_cache_that_is_added_to_the_backup_outlasts_spegel(config: HostsConfig
     spegel.clean_up()
     write_hosts(config)
 
-    assert hosts_in(config, "_default") == ["127.0.0.1:29500", "cache.test"]
+    assert hosts_in(config, "_default") == ["127.0.0.1:21500", "cache.test"]

@@ -22,7 +22,7 @@ from spegel_gossip.pullpath.hosts.values import RegistryUrl
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.textfiles import parse_toml
 
-MIRROR = "http://127.0.0.1:29500"
+MIRROR = "http://127.0.0.1:21500"
 OUR_TABLE = {
     "capabilities": ["pull", "resolve"],
     "override_path": False,
@@ -339,7 +339,7 @@ def test_spegels_files_are_recognised() -> None:
 @pytest.mark.parametrize(
     ("listen", "url"),
     [
-        (Address("127.0.0.1", 29500), MIRROR),
+        (Address("127.0.0.1", 21500), MIRROR),
         (Address("0.0.0.0", 1), "http://127.0.0.1:1"),  # noqa: S104 - not bound
         (Address("::", 1), "http://127.0.0.1:1"),
         (Address("10.0.0.1", 1), "http://10.0.0.1:1"),

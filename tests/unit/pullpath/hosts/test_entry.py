@@ -13,7 +13,7 @@ from spegel_gossip.pullpath.hosts.files import HostsConfig, remove_hosts, write_
 from spegel_gossip.pullpath.hosts.values import ConfigPath
 from spegel_gossip.swim.address import Address
 
-MIRROR = Address("127.0.0.1", 29500)
+MIRROR = Address("127.0.0.1", 21500)
 URL = f"https://{MIRROR}"
 FIRST, SECOND = (new_identity(MIRROR).certificate for _ in range(2))
 FOLDERS = "_default", "r.test", "r.test_443_"

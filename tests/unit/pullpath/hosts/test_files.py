@@ -21,7 +21,7 @@ from spegel_gossip.pullpath.hosts.plan import FileStep, HostsState, RemoveFile, 
 from spegel_gossip.pullpath.hosts.values import ConfigPath, RegistryUrl
 from spegel_gossip.swim.address import Address
 
-MIRROR = Address("127.0.0.1", 29500)
+MIRROR = Address("127.0.0.1", 21500)
 THEIRS = b'# theirs\nserver = "https://elsewhere"\n'
 
 
@@ -309,7 +309,7 @@ def hook(event, arguments):
         if left < 0:
             os._exit(9)
 for directory, what, left in map(json.loads, sys.stdin):
-    config = HostsConfig(hosts_dir=ConfigPath((Path(directory),)), mirror=Address("127.0.0.1", 29500))
+    config = HostsConfig(hosts_dir=ConfigPath((Path(directory),)), mirror=Address("127.0.0.1", 21500))
     if not (child := os.fork()):
         sys.addaudithook(hook)
         write_hosts(config) if what == "write" else remove_hosts(config)
@@ -478,7 +478,7 @@ def test_a_dial_timeout_is_written_only_where_connections_may_be_dropped(
         raise error
 
     monkeypatch.setattr(socket, "create_connection", connect)
-    config = replace(config, mirror=Address(host, 29500), is_forwarded=is_forwarded)
+    config = replace(config, mirror=Address(host, 21500), is_forwarded=is_forwarded)
 
     (change,), _ = write_hosts(config)
 
@@ -509,7 +509,7 @@ def test_a_pause_removes_an_entry_while_it_has_a_marker(config, tmp_path, lost, 
     assert change.file.read_text(encoding) == THEIRS.decode()
 
 
-@pytest.mark.parametrize("content", [b"# <<< spegel-gossip\n[", b'[host."http://127.0.0.1:29500"'])
+@pytest.mark.parametrize("content", [b"# <<< spegel-gossip\n[", b'[host."http://127.0.0.1:21500"'])
 def test_removal_reports_an_invalid_file_with_any_trace_of_the_mirror(config, tmp_path, content):
     make(tmp_path, {"a.lan/hosts.toml": content})
 

@@ -17,7 +17,7 @@ from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Level
 
 EVERY_MILLISECOND = 0.001
-MIRROR = Address("127.0.0.1", 29500)
+MIRROR = Address("127.0.0.1", 21500)
 
 
 def is_there(path: Path) -> bool:
@@ -36,7 +36,7 @@ async def test_files_are_written_at_startup_and_restored_after_deletion(
 ) -> None:
     config = HostsConfig(
         hosts_dir=ConfigPath((tmp_path,)),
-        mirror=Address("127.0.0.1", 29500),
+        mirror=Address("127.0.0.1", 21500),
         recheck_interval=EVERY_MILLISECOND,
     )
     file = tmp_path / "_default" / "hosts.toml"
@@ -65,7 +65,7 @@ async def test_a_directory_created_later_is_found(tmp_path: Path, nursery: trio.
     hosts_dir = tmp_path / "late"
     config = HostsConfig(
         hosts_dir=ConfigPath((hosts_dir,)),
-        mirror=Address("127.0.0.1", 29500),
+        mirror=Address("127.0.0.1", 21500),
         recheck_interval=EVERY_MILLISECOND,
     )
 

@@ -17,7 +17,7 @@ def configure(directory, size):
     file = directory / "docker.io" / "hosts.toml"
     file.parent.mkdir()
     file.write_text("#" * (size - 1) + "\n")
-    return file, HostsConfig(hosts_dir=ConfigPath((directory,)), mirror=Address("127.0.0.1", 29500))
+    return file, HostsConfig(hosts_dir=ConfigPath((directory,)), mirror=Address("127.0.0.1", 21500))
 
 
 def test_a_file_that_our_block_takes_past_the_limit_is_restored(tmp_path):

@@ -18,7 +18,7 @@ from spegel_gossip.pullpath.hosts.settling import Settling
 from spegel_gossip.pullpath.hosts.values import ConfigPath, RegistryUrl
 from spegel_gossip.swim.address import Address
 
-MIRROR = "http://127.0.0.1:29500"
+MIRROR = "http://127.0.0.1:21500"
 ALIAS = "r.test_443_"
 SITE = '[host."https://site.test"]\nca = "site.pem"\n'
 
@@ -39,7 +39,7 @@ def later(own):
 
 @pytest.fixture
 def config(own):
-    return HostsConfig(hosts_dir=ConfigPath((own,)), mirror=Address("127.0.0.1", 29500))
+    return HostsConfig(hosts_dir=ConfigPath((own,)), mirror=Address("127.0.0.1", 21500))
 
 
 def put(file, text=""):

@@ -19,7 +19,7 @@ from spegel_gossip.pullpath.hosts.plan import (
 )
 from spegel_gossip.pullpath.hosts.values import RegistryUrl
 
-MIRROR = "http://127.0.0.1:29500"
+MIRROR = "http://127.0.0.1:21500"
 HUB = RegistryUrl("https", "docker.io")
 LAN = RegistryUrl("http", "registry.lan:5000")
 WISH = WantedMirror(mirror=MIRROR)
