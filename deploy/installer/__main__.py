@@ -14,7 +14,7 @@ import click
 from installer import CHART, RELEASE, Node, step
 from installer.check import check_release, print_next_steps
 from installer.cluster import Cluster, ignore_preferences
-from installer.disk import floor_options, without_raised_floor
+from installer.disk import floor_options, longhorn_options, without_raised_floor
 from installer.dry_run import check_admission, skipping_if_forbidden
 from installer.image import build_image, parse_repository, push_image
 from installer.image_values import image_options, pull_repository
@@ -105,7 +105,7 @@ def install(
         def chart_with(*base: str | Path) -> list[str]:
             return [RELEASE, str(CHART), *value_options([suggested, *base, *given], flags)]
 
-        with_raised = render_mirror(cluster, chart_with(installed))
+        with_raised = render_mirror(cluster, chart_with(installed) + longhorn_options(cluster))
         pulled_from = pull_repository(
             repository, given=given_values, flags=parse_given_values(flags), installed=kept
         )

@@ -7,8 +7,10 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
+import click
+
 from installer import Node, Pod, step
-from installer.cluster import Cluster
+from installer.cluster import Cluster, query
 from kubectl_spegel_gossip.eviction import VALUE, floor_of, survey
 from kubectl_spegel_gossip.image_collection import collection_warnings
 from kubectl_spegel_gossip.kubectl import Kubectl
@@ -17,6 +19,9 @@ from spegel_gossip.cli.output import print_line
 
 RAISED_FLOOR = "spegel-gossip/raised-min-free-space"
 """An annotation with the floor that the installer set. Any other floor is the user's."""
+
+LONGHORN_API = "longhorn.io/v1beta2"
+"""The chart raises the floor in a cluster that serves this API."""
 
 KEEPING_PLATFORMS = frozenset({"k3s", "rke2", "k0s", "microk8s"})
 """Their containerd keeps layers by default, so the mirror stores none. `doctor` knows each node's setting."""
@@ -30,13 +35,22 @@ def without_raised_floor(values: dict[str, Any]) -> dict[str, Any]:
     return values
 
 
+def longhorn_options(cluster: Cluster) -> list[str]:
+    """Return the options with which `helm template` renders the floor that `helm upgrade` will."""
+    try:
+        query(*cluster.kubectl_argv("get", f"--raw=/apis/{LONGHORN_API}"))
+    except click.ClickException:
+        return []
+    return [f"--api-versions={LONGHORN_API}"]
+
+
 def floor_options(
     cluster: Cluster, nodes: Sequence[Node], *, mirror: Pod, with_raised: Pod, platform: str
 ) -> list[str]:
     """Return the Helm options that raise the floor, and warn of what is the user's to decide.
 
-    `mirror` has only the user's values, and `with_raised` also the floor of an earlier run. That floor is
-    never lowered, because the node pool that needs it may have no nodes just now.
+    `mirror` has only the user's values, and `with_raised` also the floor for Longhorn or of an earlier run.
+    That floor is never lowered, because the node pool that needs it may have no nodes just now.
     """
     is_users = floor_of(mirror["spec"]) != ""
     spec: dict[str, Any] = (mirror if is_users else with_raised)["spec"]

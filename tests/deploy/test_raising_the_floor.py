@@ -12,8 +12,8 @@ from fakes import kubectl
 from fakes.kube_objects import kubelet
 from installer import __main__ as main
 from installer.cluster import Cluster
-from installer.disk import RAISED_FLOOR
-from installer.release import render_release
+from installer.disk import LONGHORN_API, RAISED_FLOOR
+from installer.release import mirror_of, render_release
 
 NAMED = {"cluster": {"name": "mine"}}
 
@@ -105,6 +105,48 @@ def test_the_installer_only_warns_of_an_early_image_collection(upgrade, options,
 
     assert floor is None
     assert output.count("minFreeSpace to 47%") == warnings
+
+
+@pytest.mark.parametrize(
+    ("threshold", "installed", "floor"),
+    [
+        ("10%", NAMED, "26%"),
+        ("20%", NAMED, "26%"),
+        ("30%", NAMED, "31%"),
+        ("20%", stored("21%", raised="21%"), "26%"),
+        ("10%", stored("31%", raised="31%"), "31%"),
+        ("10%", stored("18%"), "18%"),
+    ],
+)
+def test_the_installers_floor_leaves_longhorn_its_room(upgrade, threshold, installed, floor):
+    assert upgrade(threshold, installed, apis=[LONGHORN_API])[0] == floor
+
+
+@pytest.mark.parametrize(
+    ("values", "floors"),
+    [
+        ({}, ["26%"]),
+        ({"spegelGossip": None}, ["26%"]),
+        (stored("21%", raised="21%"), ["26%"]),
+        (stored("31%", raised="31%"), ["31%"]),
+        (stored("11%"), ["11%"]),
+        (stored("11%", raised="21%"), ["11%"]),
+        (stored(0), ["0"]),
+        ({"spegelGossip": {"extraArgs": ["--min-free-space=5%"]}}, ["5%"]),
+        ({"spegelGossip": {"extraArgs": ["--config", "/etc/mirror.toml"]}}, []),
+        ({"extraEnv": [{"name": "SPEGEL_GOSSIP_MIN_FREE_SPACE", "value": "40%"}]}, []),
+        ({"extraEnv": [{"name": "SPEGEL_GOSSIP_CONFIG", "value": "/etc/mirror.toml"}]}, []),
+    ],
+)
+def test_the_chart_leaves_longhorn_its_room_unless_the_operator_has_set_a_floor(
+    render, tmp_path, values, floors
+):
+    (file := tmp_path / "values.yaml").write_text(json.dumps(values))
+
+    mirror = mirror_of(render(f"--values={file}", f"--api-versions={LONGHORN_API}"))
+
+    flags = (one.partition("=") for one in mirror["spec"]["containers"][0]["args"])
+    assert [value for name, _, value in flags if name == "--min-free-space"] == floors
 
 
 def test_without_the_right_the_installer_says_what_it_assumed(upgrade):

@@ -50,6 +50,8 @@ def get(cluster, flags, kind, names):
 
 def get_raw(cluster, path):
     """`kubelets` has each node's responses by path. Other nodes have the usual thresholds."""
+    if path.startswith("/apis/") and path.removeprefix("/apis/") not in cluster.get("apis", []):
+        sys.exit("Error from server (NotFound): the server could not find the requested resource")
     node, is_proxied, rest = path.removeprefix("/api/v1/nodes/").partition("/proxy/")
     if not is_proxied:
         return "{}"
