@@ -24,6 +24,7 @@ class Mask(IntEnum):
     """Event and option flags of inotify(7). This is an IntEnum because IntFlag's bit tests are slow."""
 
     MODIFY = 0x2
+    ATTRIB = 0x4
     CLOSE_WRITE = 0x8
     MOVED_FROM = 0x40
     MOVED_TO = 0x80

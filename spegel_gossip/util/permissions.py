@@ -5,12 +5,17 @@ from __future__ import annotations
 import os
 import stat
 from contextlib import suppress
+from enum import IntEnum
 from pathlib import Path
-from typing import Final
 
 from spegel_gossip.util.selinux import permission_remedy
 
-_CAP_DAC_OVERRIDE: Final = 1 << 1
+
+class Capability(IntEnum):
+    """The numbers of capabilities(7)."""
+
+    CHOWN = 0
+    DAC_OVERRIDE = 1
 
 
 def is_root() -> bool:
@@ -37,7 +42,7 @@ def _remedy_for_root(path: Path) -> str:
             is_directory = stat.S_ISDIR(status.st_mode)
             if os.statvfs(visible).f_flag & os.ST_RDONLY and os.access(visible, os.R_OK | os.X_OK):
                 return f"mount {visible} read-write"
-            if _can_override_permissions():
+            if has_capability(Capability.DAC_OVERRIDE):
                 break
             if status.st_uid != 0:
                 return (
@@ -51,6 +56,6 @@ def _remedy_for_root(path: Path) -> str:
     return "even root is denied, so check for an immutable file (lsattr), a security module or a remote disk"
 
 
-def _can_override_permissions() -> bool:
+def has_capability(capability: Capability) -> bool:
     capabilities = Path("/proc/self/status").read_bytes().partition(b"\nCapEff:")[2].split()[0]
-    return bool(int(capabilities, 16) & _CAP_DAC_OVERRIDE)
+    return bool(int(capabilities, 16) >> capability & 1)

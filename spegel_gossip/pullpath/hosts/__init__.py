@@ -8,6 +8,7 @@ withheld     finds the folders in which an entry would do harm
 document     edits the text of one file
 entry        the mirror's table in that text
 certificate  makes or finds the certificate in that table
+modes        the permissions of a file that has the certificate's key
 tables       finds the TOML tables in that text
 disk         applies changes atomically
 nerdctl      finds the folders that the mirror's own folders hide from nerdctl

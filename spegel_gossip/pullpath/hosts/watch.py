@@ -17,7 +17,7 @@ from spegel_gossip.util.paths import exists, is_dir, is_symlink
 from spegel_gossip.util.wakeups import next_beat
 
 _FOLDER_EVENTS: Final = Mask.CREATE | Mask.MOVED_TO | Mask.DELETE | Mask.MOVED_FROM
-_FILE_EVENTS: Final = _FOLDER_EVENTS | Mask.CLOSE_WRITE
+_FILE_EVENTS: Final = _FOLDER_EVENTS | Mask.CLOSE_WRITE | Mask.ATTRIB
 
 POLL_INTERVAL: Final = 1.0
 """Seconds between checks when inotify is unavailable."""
