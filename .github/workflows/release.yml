@@ -42,7 +42,7 @@ jobs:
           mkdir -p dist
           sh scripts/make release "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" --registry "$REGISTRY" --check >dist/release.md
           # A release's files share one directory, and both kinds are named after the platforms.
-          for file in deploy/platforms/*.yaml deploy/training-ports.yaml; do cp "$file" "dist/values-${file##*/}"; done
+          for file in deploy/platforms/*.yaml; do cp "$file" "dist/values-${file##*/}"; done
           for file in deploy/manifests/*.yaml; do cp "$file" "dist/manifest-${file##*/}"; done
       - name: Build one wheel for both images, and the plugin's wheel
         run: |

@@ -43,7 +43,7 @@ ADDED = {
     "etc/passwd": Entry(b"root:x:0:0:root:/:/\nspegel-gossip:x:65532:65532::/:/\n"),
     "etc/group": Entry(b"root:x:0:\nspegel-gossip:x:65532:\n"),
     "etc/nsswitch.conf": Entry(b"hosts: files dns\n"),
-    # The kubectl plugin calls the interpreter by this name, which is the only one in 0.18.0's image.
+    # The kubectl plugin of 0.19.0 calls the interpreter by this name.
     "usr/bin/python3.11": Entry(mode=0o777, kind=tarfile.SYMTYPE, target=f"/{PREFIX}/bin/{PYTHON}"),
 }
 

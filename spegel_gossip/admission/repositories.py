@@ -16,17 +16,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from spegel_gossip.interfaces.keys import BlobKey, RepositoryBlob
-from spegel_gossip.oci.digest import Digest
-
-
-def key_for(repository: str, digest: Digest, *, has_older_members: bool) -> BlobKey:
-    """Return the key under which a request from `repository` finds a blob's holders, lease and swarm.
-
-    An older member advertises only digests, and all nodes must agree on the key to share one download.
-    """
-    return digest if has_older_members else RepositoryBlob(repository, digest)
-
 
 def may_read_stored(*, has_proof: bool, owns_store: bool, is_hidden: bool) -> bool:
     """Return whether a client may read a blob from this node's own store.

@@ -9,11 +9,7 @@ from typing import Final
 from spegel_gossip.swim.address import Address
 
 WIRE_VERSION: Final = 2
-"""This release's version of the peer protocol, which a node announces as its `wire_max`.
-
-Releases up to 0.18.0 have version 1. They advertise a blob only under its digest, and use TLS only with an
-operator's certificates.
-"""
+"""This release's version of the peer protocol, which a node announces as its `wire_max`."""
 
 
 class MemberState(IntEnum):
@@ -59,11 +55,6 @@ class MemberRecord:
 
     appended: tuple[bytes, ...] = ()
     """Encoded fields that a newer release added to the record. They are forwarded to peers unchanged."""
-
-    @property
-    def is_older(self) -> bool:
-        """Whether the member's release lacks this version of the peer protocol."""
-        return self.wire_max < WIRE_VERSION
 
 
 @dataclass(frozen=True, slots=True)

@@ -77,7 +77,7 @@ def test_the_registry_port_is_bound_only_to_loopback(objects: Objects) -> None:
 
     if spec.get("hostNetwork"):
         assert config_of(objects, NODES[0]).registry_listen.host == "127.0.0.1"
-        # A declared port would preempt PyTorch pods, which use the same one.
+        # The scheduler would preempt a pod that declares the same port.
         assert "registry" not in ports
         # Without this policy, the name of the headless Service does not resolve.
         assert spec["dnsPolicy"] == "ClusterFirstWithHostNet"

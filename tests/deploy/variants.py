@@ -26,7 +26,10 @@ VARIANTS: dict[str, list[str]] = {
         *("--set", "startupTaint.enabled=true,hostNetwork=false,networkPolicy.enabled=true"),
     ],
     "taint added to new nodes": ["--set", "startupTaint.addToNewNodes=true", HAS_POLICIES],
-    "training ports": ["--values", "deploy/training-ports.yaml"],
+    "the previous ports": [
+        "--set",
+        "service.registry.port=29500,service.router.port=29501,service.metrics.port=29502",
+    ],
     "static": ["--set", "discovery.kind=static", "--set", "discovery.seeds={10.0.0.1,node-b:1}"],
     "plaintext": ["--set", "cluster.plaintext=true,cluster.key.existingSecret="],
     "plaintext and a key": ["--set", "cluster.plaintext=true"],

@@ -62,7 +62,9 @@ def test_nothing_that_the_program_imports_was_pruned(image, tmp_path):
     run("chroot", str(tmp_path), PYTHON, "-Ic", IMPORT_EVERYTHING, timeout=200)
 
     assert run("chroot", str(tmp_path), "/usr/local/bin/spegel-gossip", "version").strip() == __version__
-    assert run("chroot", str(tmp_path), session.PYTHON, "-V").startswith("Python 3.15.")
+    # The second name is the one that the previous release's plugin calls.
+    for name in (session.PYTHON, "python3.11"):
+        assert run("chroot", str(tmp_path), name, "-V").startswith("Python 3.15.")
 
 
 def test_the_image_names_its_debian_release_for_scanners(files):

@@ -146,7 +146,7 @@ def test_the_installer_keeps_the_new_key_also_after_an_uninstall(cluster, releas
     assert mounted_keys(cluster, release) == [[key]] * len(cluster.nodes)
 
 
-def test_the_manuals_way_back_to_the_previous_release_keeps_the_new_key(cluster, release, helm):
+def test_a_rollback_to_the_previous_release_keeps_the_new_key(cluster, release, helm):
     cluster.push(read_archive(previous_image_archive()), NAME, "previous")
     name, _, *options = release.chart(ALL_AT_ONCE, "image.tag=previous")
     helm("install", name, str(previous_release() / "deploy/chart"), *options, "--create-namespace")
@@ -154,9 +154,7 @@ def test_the_manuals_way_back_to_the_previous_release_keeps_the_new_key(cluster,
     release.wait_ready(len(cluster.nodes))
     key = rotate(cluster, release)
 
-    cluster.shell(code_block(UPGRADE, "delete secret"))
-    back = code_block(UPGRADE, "--reset-values").replace("REVISION", "1")
-    cluster.shell(f"cd {previous_release()}\n{back}")
+    helm("rollback", NAME, "1", *WHERE)
 
     assert_new_pods_use(key, cluster, release)
     assert {pod["spec"]["containers"][0]["image"] for pod in release.pods().values()} == {

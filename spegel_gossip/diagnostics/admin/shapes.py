@@ -508,9 +508,6 @@ class StatusShape(TypedDict):
     resident_bytes: int
     """The resident memory of the mirror's process."""
 
-    zero_copy: bool
-    """Always false, because TLS passes every byte through this process."""
-
     findings: list[FindingShape]
     """The results of the health checks, most severe first."""
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import Final
 
 from spegel_gossip.interfaces.content import ContentStore, ImageChanged
@@ -13,7 +13,6 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.lookup.indexer import ImageIndexer
 from spegel_gossip.routing.lookup.router import Lookup
 from spegel_gossip.util.concurrency import map_concurrently
-from spegel_gossip.util.findings import Check, Finding, format_names
 
 MAX_BLOB_LOOKUPS: Final = 8
 """Concurrent lookups for one question. At the limit, further ones wait."""
@@ -70,15 +69,6 @@ class NodeRepositories:
         except RoutingError:
             return []
         return [peer.name for peer in min((one.holders for one in found), key=len)]
-
-    def findings(self) -> Iterator[Finding]:
-        if older := sorted(self._lookup.older_members):
-            yield Check.ACCESS.warn(
-                "an image that lists another repository's layer can still get that layer from peers, because "
-                f"an older release runs on {format_names(older)}",
-                "upgrade the mirror on every node",
-                cause="an older release keeps layers open to all repositories",
-            )
 
     async def _is_on_peer(self, key: BlobKey) -> bool:
         try:

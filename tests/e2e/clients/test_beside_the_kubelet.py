@@ -8,7 +8,7 @@ import pytest
 from e2e.clients.programs import CERTS, DOCKER_CERTS, Ctr, Nerdctl, succeeds
 from e2e.clients.site_node import OFFLINE, SITE
 from kube.documents import code_block
-from lab.built import previous_release
+from lab.built import previous_mirror, previous_release
 from lab.kubelet import back_off, pull
 from lab.node import PROGRAM
 from lab.process import run, wait_until
@@ -89,9 +89,7 @@ def test_nerdctl_follows_the_original_after_sed_has_edited_all_files(
     place = site_node()
     client, new_image = Nerdctl(place.node, "2.2.2"), partial(place.new_image, place.site)
     place.write(CERTS, HOST, {"hosts.toml": '[host."https://127.0.0.1:1"]\n'})
-    place.install(
-        environment={"PYTHONPATH": str(previous_release() / "site")} if is_from_previous_release else {}
-    )
+    place.install(environment=previous_mirror() if is_from_previous_release else {})
     place.node.kill()
 
     run("sed", in_place, "s/127.0.0.1:1/127.0.0.1:2/", *map(str, place.path(CERTS).glob("*/hosts.toml")))
@@ -137,7 +135,7 @@ def test_the_previous_release_uninstalls_the_aliases(site_node, runs_first):
     place.node.stop()
 
     if runs_first:
-        place.install(environment={"PYTHONPATH": previous})
+        place.install(environment=previous_mirror())
         place.node.stop()
     place.node.namespace.run(
         "env", f"PYTHONPATH={previous}", str(PROGRAM), "cleanup", "node", *_cleanup(place)

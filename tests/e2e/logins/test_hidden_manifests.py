@@ -4,7 +4,7 @@ import pytest
 
 from e2e.logins.private_images import POLICY, WRONG, downloads, hold, image_id, wait_grants
 from lab import images, kubelet
-from lab.built import previous_release
+from lab.built import previous_mirror
 from lab.containerd import BOTH
 from lab.kubelet import pull
 from lab.process import wait_until
@@ -117,7 +117,7 @@ def test_the_kubelet_removes_them_with_the_placeholder_while_the_mirror_is_dead(
 @pytest.mark.parametrize("is_rollback", [False, True], ids=["upgrade", "rollback"])
 def test_a_warm_image_of_the_other_release_still_saves_its_pull_the_work(lab, tokens, is_rollback):
     a, b, _ = lab.nodes
-    releases = [{"PYTHONPATH": str(previous_release() / "site")}, {}]
+    releases = [previous_mirror(), {}]
     before, after = reversed(releases) if is_rollback else releases
     a.start(seeds=[b.address], environment=before)
     b.start(*WARM, seeds=[a.address], environment=before)

@@ -1,11 +1,14 @@
 """Mirrors of this release and of the previous one form one cluster. tests/kube/test_upgrade.py adds Helm."""
 
+import json
 from itertools import count
 
 import pytest
 
 from lab import images, kubelet
-from lab.built import previous_release
+from lab.built import PREVIOUS_MIRROR_PORT, PREVIOUS_PEER_PORT, previous_mirror
+from lab.node import MIRROR_PORT
+from lab.process import wait_until
 from lab.warming import ROOMY, wait_idle, wait_warm
 from spegel_gossip.version import __version__
 
@@ -14,20 +17,60 @@ IS_STOCK = True
 _seeds = count(1)
 
 
-def run_releases(lab, *flags, new):
-    """Run this release on the nodes named in `new`, and the previous one on the others. State is kept."""
-    previous = {"PYTHONPATH": str(previous_release() / "site")}
+@pytest.fixture(autouse=True)
+def open_the_previous_port(lab):
+    for node in lab.nodes:
+        for protocol in ("tcp", "udp"):
+            rule = ("-I", "INPUT", "-p", protocol, "--dport", str(PREVIOUS_PEER_PORT), "-j", "ACCEPT")
+            node.namespace.run(node.namespace.iptables, *rule)
+
+
+def run_releases(lab, *flags, new, kills=False):
+    """Run this release on the nodes named in `new`, and the previous one on the others. State is kept.
+
+    Each release has its own default ports. The seeds have no port, like those from the chart's Service.
+    """
+    previous = previous_mirror(has_own_ports=True)
     for node in lab.nodes:
         is_new = node.name in new
         if node.is_ready():
             if is_new == runs_this_release(node):
                 continue
-            assert node.stop() == 0
+            wait_saved_peers(lab, node)
+            if kills:
+                node.kill()
+            else:
+                assert node.stop() == 0
         node.start(*flags, seeds=[one.address for one in lab.nodes], environment={} if is_new else previous)
     for node in lab.nodes:
         node.wait_ready()
-        node.wait_members(*(one.name for one in lab.nodes))
+    for node in lab.nodes:
+        wait_until(lambda one=node: live_members(one) == own_records(lab), what=f"{node.name} to see all")
         assert runs_this_release(node) == (node.name in new)
+        entries = "".join(file.read_text() for file in node.hosts.glob("*/hosts.toml"))
+        named = {port for port in (MIRROR_PORT, PREVIOUS_MIRROR_PORT) if f"127.0.0.1:{port}" in entries}
+        assert named == {MIRROR_PORT if node.name in new else PREVIOUS_MIRROR_PORT}
+
+
+def live_members(node):
+    return {
+        one["name"]: one["addresses"] for one in node.admin("/members")["members"] if one["state"] == "alive"
+    }
+
+
+def own_records(lab):
+    return {node.name: live_members(node)[node.name] for node in lab.nodes}
+
+
+def wait_saved_peers(lab, node):
+    """A node finds peers on another port only through the addresses that it has saved."""
+    file = node.directory / "state" / "members.json"
+
+    def has_saved_a_peer():
+        saved = {f"{host}:{port}" for host, port in json.loads(file.read_text())["addresses"]}
+        return any(saved & {*addresses} for name, addresses in own_records(lab).items() if name != node.name)
+
+    wait_until(has_saved_a_peer, what=f"{node.name} to save a peer's address")
 
 
 def runs_this_release(node):
@@ -56,7 +99,6 @@ def test_images_and_declarations_cross_between_releases_in_an_upgrade_and_a_roll
 
     run_releases(lab, new=["b"])
     assert_pulls_from_peer(lab, b, before, holder=a)
-    assert "an older release runs on a and c" in str(b.admin("/findings"))
     during = pull_new_image(lab, b)
     assert_pulls_from_peer(lab, c, during, holder=b)
     for asked, command in ((a, "pause"), (b, "resume")):
@@ -65,7 +107,8 @@ def test_images_and_declarations_cross_between_releases_in_an_upgrade_and_a_roll
     assert b.cli_json("outage", "start", "registry.lab/team")["unreachable"] == []
     assert [one["registry"] for one in c.admin("/outages")["outages"]] == ["registry.lab/team"]
 
-    run_releases(lab, new=["a"])
+    run_releases(lab, new=["a", "b"], kills=True)
+    run_releases(lab, new=["a"], kills=True)
     assert [one["registry"] for one in a.admin("/outages")["outages"]] == ["registry.lab/team"]
     a.cli("outage", "stop", "registry.lab/team")
     assert_pulls_from_peer(lab, a, during, holder=b)
@@ -75,19 +118,18 @@ def test_images_and_declarations_cross_between_releases_in_an_upgrade_and_a_roll
     assert kubelet.pull(c, before).error == ""
 
 
-def test_layers_are_limited_to_their_repository_once_the_last_node_is_upgraded(lab):
+def test_layers_are_limited_to_their_repository_during_the_upgrade(lab):
     a, b, c = lab.nodes
-    run_releases(lab, new=["a", "b"])
-    reference = pull_new_image(lab, c)
-    b.wait_holders(reference, "c")
-    root = b.admin("/holders", key=reference)["digest"]
-    b.wait_holders(f"registry.lab/other/app@{root}", "c")
+    run_releases(lab, new=[])
+    run_releases(lab, new=["b"])
 
-    run_releases(lab, new=["a", "b", "c"])
+    for holder, reader in ((a, b), (b, c)):
+        reference = pull_new_image(lab, holder)
+        reader.wait_holders(reference, holder.name)
+        root = reader.admin("/holders", key=reference)["digest"]
+        reader.wait_holders(f"{reference.removesuffix(':v1')}@{root}", holder.name)
 
-    assert "an older release" not in str(b.admin("/findings"))
-    assert b.holders(f"registry.lab/other/app@{root}") == []
-    assert_pulls_from_peer(lab, a, reference, holder=c)
+        assert reader.holders(f"registry.lab/other/app@{root}") == []
 
 
 @pytest.mark.matrix
@@ -96,7 +138,8 @@ def test_nodes_of_both_releases_warm_from_either(lab, new):
     first, *others = lab.nodes
     for node in lab.nodes:
         node.end()
-    run_releases(lab, f"--warm=team/warm-{new}$", ROOMY, new=new)
+    for upgraded in ("", new):
+        run_releases(lab, f"--warm=team/warm-{new}$", ROOMY, new=upgraded)
     for node in others:
         wait_idle(node)
     image = images.image(100 + next(_seeds), [0, 5 * images.MIB])

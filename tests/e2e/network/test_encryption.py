@@ -7,7 +7,7 @@ import pytest
 from e2e.herds import Herd
 from integration.net.wire.certificates import Authority
 from lab import images, kubelet
-from lab.built import previous_release
+from lab.built import previous_mirror
 from lab.capture import between, capture, flipping_a_bit
 from lab.node import PEER_PORT
 from lab.process import wait_until
@@ -45,7 +45,7 @@ def secrets_in(seen, image):
 def start(lab, nodes, *, old="", flags=lambda _node: ()):
     """Start the mirrors. Those named in `old` run the previous release."""
     for node in nodes:
-        environment = {"PYTHONPATH": str(previous_release() / "site")} if node.name in old else {}
+        environment = previous_mirror() if node.name in old else {}
         node.start(*flags(node), seeds=[one.address for one in nodes], environment=environment)
     for node in nodes:
         node.wait_ready()
@@ -118,24 +118,14 @@ def test_a_flipped_bit_does_not_fail_the_pull(lab):
     assert lab.registry.blob_bytes(image) < 0.6 * size
 
 
-def test_the_previous_release_shares_in_both_directions_in_clear(lab):
+def test_the_previous_release_shares_in_both_directions_in_tls(lab):
     a, b, _ = lab.nodes
     start(lab, [a, b], old="a")
 
-    assert share(lab, a, b) >= {"content", "digest"}
-    assert share(lab, b, a) >= {"content", "digest"}
+    assert share(lab, a, b) | share(lab, b, a) == set()
     for node in (a, b):
         findings = node.admin("/findings")["findings"]
         assert [one["level"] for one in findings if one["check"] == "peer-tcp"] == ["ok"]
-
-    assert a.stop() == 0
-    a.start()
-    a.wait_ready()
-    wait_until(
-        lambda: len({one["version"] for one in b.admin("/members")["members"]}) == 1,
-        what="the record of the upgraded node",
-    )
-    assert share(lab, a, b) == set()
 
 
 def test_the_previous_release_shares_in_both_directions_with_an_operators_certificates(lab, tmp_path):

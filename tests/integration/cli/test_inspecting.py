@@ -117,7 +117,6 @@ STATUS: StatusShape = {
     "records": {"owned": 4},
     "listen": {"registry": "127.0.0.1:21500"},
     "resident_bytes": 64 * 1024 * 1024,
-    "zero_copy": True,
     "findings": [
         {
             "check": "peer-tcp",

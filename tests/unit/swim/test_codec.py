@@ -224,9 +224,3 @@ def test_too_many_table_entries_are_refused_before_the_first_is_merged() -> None
 @pytest.mark.parametrize("count", [15, 16, 65_535, 65_536])
 def test_array_headers_are_those_of_msgpack(count: int) -> None:
     assert claim_codec.array_header(count) == msgpack.Packer().pack_array_header(count)
-
-
-def test_a_member_of_an_earlier_release_is_older(golden: dict[str, str]) -> None:
-    [claim] = codec.decode_datagram_untrusted(bytes.fromhex(golden["claim alive"]))
-    assert claim.record.is_older
-    assert not MemberRecord(RECORD.name, RECORD.boot, RECORD.addresses).is_older

@@ -86,6 +86,20 @@ async def test_the_working_address_is_cached(nodes: Nodes, monkeypatch: pytest.M
     await until_true(lambda: {*a.member_cache.addresses} == {Address("::1", b.address.port), c.address})
 
 
+async def test_the_new_port_of_a_restarted_member_is_cached(nodes, monkeypatch):
+    monkeypatch.setattr(joining, "SAVE_DELAY", 0.0)
+    monkeypatch.setattr(joining, "SAVE_INTERVAL", 0.0)
+    a = await nodes.start("a")
+    b = await nodes.start("b", [a.address])
+    await until_true(lambda: a.member_cache.addresses == (b.address,))
+
+    b.scope.cancel()
+    await b.ended.wait()
+    moved = await nodes.start("b", [a.address])
+
+    await until_true(lambda: a.member_cache.addresses == (moved.address,))
+
+
 async def test_a_pod_address_reused_across_clusters_does_not_merge_them(nodes: Nodes) -> None:
     # mimir#6187: reused pod addresses merged two clusters. Both clusters have the same key here.
     a = await nodes.start("a", cluster="one")

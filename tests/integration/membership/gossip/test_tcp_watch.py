@@ -23,7 +23,7 @@ from spegel_gossip.membership.gossip.tcp_watch import PADDING, TcpFailure, TcpFa
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.credentials import Credentials
 from spegel_gossip.net.wire.keyring import Keyring
-from spegel_gossip.net.wire.tls import DerivedTls, derive_identity
+from spegel_gossip.net.wire.tls import derive_identity
 from spegel_gossip.swim.address import Address
 
 ADDRESS = Address("10.0.0.1", 21501)
@@ -309,18 +309,14 @@ async def test_a_probe_fails_on_a_path_that_blocks_only_tls(
 
 
 @pytest.mark.parametrize(
-    ("keyring", "accepts_plaintext", "is_older"),
-    [(KEYRING, False, True), (None, False, False), (KEYRING, True, False)],
-    ids=["older-peer", "no-key", "key-and-plaintext"],
+    ("keyring", "accepts_plaintext"), [(None, False), (KEYRING, True)], ids=["no-key", "key-and-plaintext"]
 )
 async def test_a_probe_needs_no_tls_where_pulls_use_none(
-    keyring: Keyring | None, accepts_plaintext: bool, is_older: bool, nodes: Nodes, nursery: trio.Nursery
+    keyring: Keyring | None, accepts_plaintext: bool, nodes: Nodes, nursery: trio.Nursery
 ) -> None:
     b = await nodes.start("b", keyring=keyring, accepts_plaintext=accepts_plaintext)
     credentials = Credentials("a", 1, "test", keyring, accepts_plaintext)
-    client = PeerClient(
-        credentials, clock=time.time, tls=DerivedTls(credentials, is_older=lambda _: is_older)
-    )
+    client = PeerClient(credentials, clock=time.time)
 
     assert await probe_tcp(client, await through(nursery, partial(without_tls, instead=resetting), b)) is None
 

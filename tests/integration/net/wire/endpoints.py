@@ -18,7 +18,6 @@ from spegel_gossip.net.wire.datagrams import Datagrams
 from spegel_gossip.net.wire.keyring import Keyring, new_key
 from spegel_gossip.net.wire.server import LIMITS, PeerServer
 from spegel_gossip.net.wire.sockets import PeerSockets, open_peer_sockets
-from spegel_gossip.net.wire.tls import DerivedTls
 from spegel_gossip.swim.address import Address
 
 
@@ -65,7 +64,6 @@ class Endpoints:
         host: str = "127.0.0.1",
         port: int = 0,
         limits: Limits = LIMITS,
-        is_older: Callable[[str], bool] = lambda _: False,
     ) -> Endpoint:
         sockets = open_peer_sockets(host, port)
         self._stack.callback(sockets.close)
@@ -75,7 +73,7 @@ class Endpoints:
             Address("127.0.0.1", sockets.port),
             Datagrams(sockets.udp, credentials),
             PeerServer(sockets.tcp, credentials, clock=clock, limits=limits),
-            PeerClient(credentials, clock=clock, tls=DerivedTls(credentials, is_older=is_older)),
+            PeerClient(credentials, clock=clock),
         )
         self._stack.callback(endpoint.client.close)
         await self._nursery.start(self._run, endpoint, sockets)

@@ -69,15 +69,6 @@ async def test_a_membership_request_leaves_no_clear_connection_for_a_blob(endpoi
     assert (await channel_of(a, b)).is_encrypted
 
 
-async def test_requests_to_an_older_member_are_in_clear_until_it_is_upgraded(endpoints):
-    older = {"b"}
-    a, b = await pair(endpoints, is_older=older.__contains__)
-
-    assert not (await channel_of(a, b)).is_encrypted
-    older.clear()
-    assert (await channel_of(a, b)).is_encrypted
-
-
 async def test_a_failed_handshake_never_leads_to_a_request_in_clear(endpoints, nursery):
     a, first_bytes = await endpoints.make("a", Keyring((OLD,))), []
 

@@ -20,7 +20,7 @@ from spegel_gossip.net.wire.response import (
     PeerUnreachableError,
 )
 from spegel_gossip.net.wire.server import PeerExchange, PeerRequest
-from spegel_gossip.net.wire.signing import BodySealer
+from spegel_gossip.net.wire.signing import JOIN_PATH_PREFIX, BodySealer
 from spegel_gossip.swim.address import Address
 
 TWO = Limits(max_connections=2)
@@ -266,7 +266,7 @@ async def tell_port(request: PeerRequest, exchange: PeerExchange) -> None:
 
 @asynccontextmanager
 async def canned(answer: bytes) -> AsyncIterator[Peer]:
-    """Run a peer that sends the same fixed response on every connection."""
+    """Run a peer that sends the same fixed response on every connection. Only a join goes there in clear."""
     listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
 
     async def serve(stream: trio.SocketStream) -> None:
@@ -299,23 +299,23 @@ async def canned(answer: bytes) -> AsyncIterator[Peer]:
 async def test_a_malformed_response_is_a_protocol_error(
     endpoints: Endpoints, keyring: Keyring | None, answer: bytes
 ) -> None:
-    a = await endpoints.make("a", keyring, is_older=lambda _: True)
+    a = await endpoints.make("a", keyring)
 
     async with canned(answer) as peer:
         with pytest.raises((PeerProtocolError, PeerUnreachableError)):
-            await a.client.call(peer, "GET", "/")
+            await a.client.call(peer, "GET", JOIN_PATH_PREFIX)
 
 
 async def test_a_plaintext_response_is_rejected_when_a_key_is_set(endpoints: Endpoints) -> None:
-    a = await endpoints.make("a", make_keyring(), is_older=lambda _: True)
+    a = await endpoints.make("a", make_keyring())
 
     async with canned(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nSpegel-Gossip-Sender: b\r\n\r\nok") as peer:
         with pytest.raises(PeerProtocolError, match="unencrypted"):
-            await a.client.call(peer, "GET", "/")
+            await a.client.call(peer, "GET", JOIN_PATH_PREFIX)
 
 
 async def test_an_unsigned_time_does_not_change_the_clock_offset(endpoints: Endpoints) -> None:
-    a = await endpoints.make("a", make_keyring(), is_older=lambda _: True)
+    a = await endpoints.make("a", make_keyring())
     answer = (
         b"HTTP/1.1 401 Unauthorized\r\nContent-Length: 0\r\nSpegel-Gossip-Time: 1000\r\n"
         b"Spegel-Gossip-Signature: " + b"0" * 64 + b"\r\n\r\n"
@@ -323,17 +323,17 @@ async def test_an_unsigned_time_does_not_change_the_clock_offset(endpoints: Endp
 
     async with canned(answer) as peer:
         with pytest.raises(PeerRefusedError):
-            await a.client.call(peer, "GET", "/")
+            await a.client.call(peer, "GET", JOIN_PATH_PREFIX)
 
 
 async def test_a_peer_that_closes_without_responding_is_unreachable(
     endpoints: Endpoints, keyring: Keyring | None
 ) -> None:
-    a = await endpoints.make("a", keyring, is_older=lambda _: True)
+    a = await endpoints.make("a", keyring)
 
     async with canned(b"") as peer:
         with pytest.raises(PeerUnreachableError):
-            await a.client.call(peer, "GET", "/")
+            await a.client.call(peer, "GET", JOIN_PATH_PREFIX)
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,5 @@
 """Under which repositories a peer finds a node's blobs."""
 
-from dataclasses import replace
-
 import pytest
 import trio
 
@@ -28,7 +26,6 @@ from spegel_gossip.routing.lookup import holdings
 from spegel_gossip.routing.lookup.holdings import Holdings
 from spegel_gossip.routing.lookup.indexer import ImageIndexer
 from spegel_gossip.routing.lookup.repositories import NodeRepositories
-from spegel_gossip.swim.events import MemberJoined, MemberLeft, MemberUpdated
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
@@ -224,23 +221,6 @@ async def test_a_copy_in_another_repository_does_not_make_a_layer_dispensable(no
 
     await a.pull(OWNER, DECOY)
     assert await a.repositories.other_holders(Digest.of(LAYER)) == []
-
-
-@pytest.mark.parametrize("event", [MemberUpdated, MemberLeft])
-async def test_the_rule_is_not_in_force_while_a_member_is_older(nodes, event):
-    a, b, old = await Holder.start(nodes), await Holder.start(nodes, "b"), await nodes.make("old")
-    a.node.meets(b.node, old)
-    b.node.meets(old)
-    b.lookup.on_membership(MemberJoined(replace(old.member, record=replace(old.record, wire_max=1))))
-    await a.pull(OWNER, PRIVATE, SECRET)
-    await advertisements_arrive()
-
-    assert await holders(b.node, TENANT, SECRET) == ["a"]
-    assert [one.summary.rpartition(" ")[2] for one in b.repositories.findings()] == ["old"]
-
-    b.lookup.on_membership(event(old.member))
-    assert await holders(b.node, TENANT, SECRET) == []
-    assert list(b.repositories.findings()) == []
 
 
 async def test_a_base_layer_keeps_all_local_repositories_and_forgets_the_removed_ones(nodes, monkeypatch):
