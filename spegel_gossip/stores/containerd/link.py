@@ -8,7 +8,7 @@ import trio
 
 from spegel_gossip.interfaces.content import ContentStoreUnavailableError
 from spegel_gossip.stores.containerd.config import ContainerdConfig
-from spegel_gossip.stores.containerd.service import ContainerdService
+from spegel_gossip.stores.containerd.service import ContainerdService, keep_grpc_running
 from spegel_gossip.stores.containerd.socket_diagnosis import diagnose_socket
 from spegel_gossip.util.resources import run_in_thread
 
@@ -40,6 +40,9 @@ class ContainerdLink:
         Raises:
             ContentStoreUnavailableError: the connection failed.
         """
+        if self.config.open_channel is None:
+            # Do this even if containerd is down, because it may come up during a shortage.
+            keep_grpc_running(self.config.address)
         reason = diagnose_socket(self.config.address)
         if reason is not None:
             raise ContentStoreUnavailableError(reason.summary, remedy=reason.remedy)

@@ -76,6 +76,33 @@ def test_pulls_succeed_without_free_descriptors(lab, sick):
     assert any("file descriptors" in one["summary"] for one in lab.nodes[sick].admin("/findings")["findings"])
 
 
+@pytest.mark.parametrize("was_connected", [True, False], ids=["again", "for the first time"])
+def test_the_mirror_connects_to_containerd_with_few_free_descriptors(lab, was_connected):
+    """gRPC needs four descriptors to start its runtime, and aborts the process without them."""
+    holder, node = lab.nodes
+    lab.start_nodes(nodes=lab.nodes if was_connected else [holder])
+    node.containerd.kill()
+    if not was_connected:
+        node.start(seeds=[holder.address])
+    node.wait_readiness_reason("start containerd")
+
+    def connections():
+        return node.log.read_text().count("connected to containerd")
+
+    before = connections()
+    with few_descriptors(node.process.pid, 3):
+        node.containerd.start()
+        wait_until(
+            lambda: connections() > before,
+            what="the connection",
+            logs=[node.log],
+            still_possible=node.process.is_running,
+        )
+
+    assert_recovers(lab)
+    assert node.stop() == 0
+
+
 @pytest.mark.matrix
 @pytest.mark.parametrize("sick", [0, 1], ids=["holder", "reader"])
 def test_pulls_succeed_without_new_threads(lab, sick):
