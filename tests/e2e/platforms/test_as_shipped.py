@@ -3,8 +3,9 @@
 import os
 import random
 import shutil
+import socket
 import ssl
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import replace
 
 import pytest
@@ -80,6 +81,19 @@ def test_a_cold_herd_costs_one_copy_and_an_outage_is_covered(lab, boot, name):
     nodes[0].wait_covered("docker.io/team/herd1:latest")
     lab.registry.stop()
     assert pull(nodes[0], "docker.io/team/herd1").error == ""
+
+
+@pytest.mark.parametrize("name", ["kubeadm", matrix("unit")])
+def test_a_job_on_the_host_network_can_listen_on_pytorchs_ports(lab, boot, name):
+    nodes = boot(PLATFORMS[name], count=2)
+    lab.start_nodes(nodes=nodes)
+
+    with ExitStack() as job:
+        with nodes[0].namespace.entered():
+            for port in (29500, 29501, 29502):
+                job.enter_context(socket.create_server(("", port)))
+
+        assert herd_copies(lab, nodes) == 1
 
 
 def test_a_ca_in_dockers_directory_keeps_working(lab, boot):

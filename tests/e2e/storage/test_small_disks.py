@@ -22,6 +22,7 @@ from lab.containerd import BOTH
 from lab.containerd_proxy import ContainerdProxy
 from lab.node import PROGRAM
 from lab.process import run, wait_until
+from lab.shipped import chart_arguments
 from lab.tokens import LOGIN
 from lab.warming import boot, wait_finding, wait_no_finding, wait_warm, warm
 
@@ -243,6 +244,18 @@ def test_a_pinned_import_lets_the_floor_yield(lab, small, tmp_path):
     small.wait(lambda: small.metric(RELEASED), "a layer to go")
     ignores_the_label = lab.build.version.startswith("1.6.")
     assert small.is_collected() != ignores_the_label
+
+
+def test_kept_layers_leave_longhorn_a_quarter_of_the_disk(lab, small):
+    arguments = chart_arguments("--api-versions=longhorn.io/v1beta2")
+    lab.start_nodes(*(one for one in arguments if one.startswith("--min-free-space")))
+    apps = [small.run_app(2) for _ in range(3)]
+    assert all(map(small.has_layers, apps))
+
+    small.fill(leave=23)
+
+    small.wait(lambda: small.free() > 26, "Longhorn's room")
+    assert sum(map(small.has_layers, apps)) == 1
 
 
 def test_doctor_names_a_budget_that_lacks_its_unit(lab, small):

@@ -56,14 +56,19 @@ def _under(top, path):
 
 
 @cache
-def _pod_spec(values, seeds, template="daemonset"):
+def _pod_spec(values, seeds, template="daemonset", options=()):
     if not (helm := sorted(TOOLS.glob("helm3-*/helm"))):
         not_run("helm is not here: scripts/make helm")
     settings = f"cluster.key.existingSecret=key,discovery.kind=static,discovery.seeds={{{','.join(seeds)}}}"
     flags = ["--kube-version=1.34.1", f"--show-only=templates/{template}.yaml", f"--set={settings}"]
     flags += [f"--values={DEPLOY / values}"] if values else []
-    objects = yaml.safe_load_all(run(str(helm[-1]), "template", str(DEPLOY / "chart"), *flags))
+    objects = yaml.safe_load_all(run(str(helm[-1]), "template", str(DEPLOY / "chart"), *flags, *options))
     return next(one for one in objects if one and one["kind"] == "DaemonSet")["spec"]["template"]["spec"]
+
+
+def chart_arguments(*options):
+    """Return the mirror's arguments, as the chart renders them with these options of Helm."""
+    return _pod_spec(None, ("127.0.0.1",), options=options)["containers"][0]["args"]
 
 
 class _PlatformContainerd(Containerd):
