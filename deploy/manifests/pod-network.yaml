@@ -39,7 +39,7 @@ spec:
   policyTypes: [Ingress, Egress]
   # Port 21500, the registry, needs no rule: traffic from the pod's own node is always allowed.
   ingress:
-    # 21501: gossip and directory (UDP), transfers between nodes (TCP).
+    # Gossip and directory (UDP), transfers between nodes (TCP). A second port is for the pods that an upgrade replaces.
     - from:
         - podSelector:
             matchLabels:
@@ -50,8 +50,12 @@ spec:
           protocol: UDP
         - port: 21501
           protocol: TCP
+        - port: 29501
+          protocol: UDP
+        - port: 29501
+          protocol: TCP
   egress:
-    # 21501: the same traffic, outbound.
+    # The same traffic between mirrors, outbound.
     - to:
         - podSelector:
             matchLabels:
@@ -61,6 +65,10 @@ spec:
         - port: 21501
           protocol: UDP
         - port: 21501
+          protocol: TCP
+        - port: 29501
+          protocol: UDP
+        - port: 29501
           protocol: TCP
     # Probes that tell whether a registry is down.
     - ports:

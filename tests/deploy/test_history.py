@@ -1,11 +1,12 @@
 """Sequences of upgrades, rendered against an API server that has the previous revision's objects."""
 
 import json
+import re
 from urllib.parse import urlsplit
 
 import pytest
 
-from deploy.rendered import named
+from deploy.rendered import is_hook, named
 from integration.membership.discovery import api_server as api
 
 CERTS = "/etc/containerd/certs.d"
@@ -15,10 +16,14 @@ LINKED = "spegelGossip.containerdConfigPathLink=true"
 MOVED = "spegelGossip.containerdRegistryConfigPath=/etc/cri/hosts:/etc/more"
 RAN = {"terminated": {"exitCode": 0}}
 NEVER_STARTED = {"waiting": {"reason": "PodInitializing"}}
+POLICIES = {
+    "NetworkPolicy": "/apis/networking.k8s.io/v1/namespaces/images/networkpolicies",
+    "CiliumClusterwideNetworkPolicy": "/apis/cilium.io/v2/ciliumclusterwidenetworkpolicies",
+}
 
 
-def resources(version, name, kind):
-    entry = {"name": name, "kind": kind, "namespaced": True}
+def resources(version, name, kind, *, is_namespaced=True):
+    entry = {"name": name, "kind": kind, "namespaced": is_namespaced}
     return {"kind": "APIResourceList", "groupVersion": version, "resources": [entry]}
 
 
@@ -28,6 +33,14 @@ def upgrade(render, tmp_path):
     live = {
         "/api/v1": resources("v1", "pods", "Pod"),
         "/apis/apps/v1": resources("apps/v1", "daemonsets", "DaemonSet"),
+        "/apis/networking.k8s.io/v1": resources("networking.k8s.io/v1", "networkpolicies", "NetworkPolicy"),
+        "/apis/cilium.io/v2": resources(
+            "cilium.io/v2",
+            "ciliumclusterwidenetworkpolicies",
+            "CiliumClusterwideNetworkPolicy",
+            is_namespaced=False,
+        ),
+        "/api/v1/namespaces/images/pods": {"apiVersion": "v1", "kind": "PodList", "items": []},
     }
 
     def answer(handler):
@@ -47,6 +60,10 @@ def upgrade(render, tmp_path):
         pods = [pod | {"status": status}]
         live["/apis/apps/v1/namespaces/images/daemonsets/mirror-spegel-gossip"] = daemonset
         live["/api/v1/namespaces/images/pods"] = {"apiVersion": "v1", "kind": "PodList", "items": pods}
+        for one in objects:
+            if one["kind"] in POLICIES:
+                metadata = one["metadata"] | {"uid": f"uid-of-{one['metadata']['name']}"}
+                live[f"{POLICIES[one['kind']]}/{metadata['name']}"] = one | {"metadata": metadata}
         return objects
 
     with api.running(api.ApiServer()) as server:
@@ -93,3 +110,31 @@ def test_a_directory_that_could_not_be_mounted_is_forgotten(upgrade):
     upgrade(MOVED, NEVER_STARTED)
 
     assert undone(upgrade(OFF)) == {CERTS}
+
+
+@pytest.mark.parametrize(
+    ("kind", "values"),
+    [
+        ("NetworkPolicy", "hostNetwork=false,networkPolicy.enabled=true"),
+        ("CiliumClusterwideNetworkPolicy", "networkPolicy.cilium.enabled=true"),
+    ],
+)
+def test_a_policy_has_the_ports_of_the_running_pods_and_a_rollback_keeps_the_new_one(upgrade, kind, values):
+    first, second = "mirror-spegel-gossip", "mirror-spegel-gossip-rollback"
+    values += ",cleanup.enabled=false,networkPolicy.metricsFrom[0].ipBlock.cidr=192.0.2.0/24"
+    moved = f"{values},service.router.port=21601,service.metrics.port=21602"
+
+    def ports(objects):
+        return {
+            one["metadata"]["name"]: {*map(int, re.findall(r'"port": "?(\d{5})', json.dumps(one["spec"])))}
+            for one in objects
+            if one["kind"] == kind
+        }
+
+    assert ports(upgrade(values)) == ports(upgrade(values)) == {first: {21501, 21502}}
+    objects = upgrade(moved)
+    assert ports(objects) == {first: {21501, 21502, 21601, 21602}, second: {21601}}
+    assert ports(upgrade(moved)) == {first: {21601, 21602}, second: {21601}}
+    policy = named(objects, kind, second)
+    assert is_hook(policy)
+    assert [one["uid"] for one in policy["metadata"]["ownerReferences"]] == [f"uid-of-{first}"]

@@ -2,17 +2,21 @@
 
 import json
 from contextlib import contextmanager
+from ipaddress import ip_network
 from itertools import count
 
 from kube.objects import pod
 from kube.release import IMAGE, NAME, NAMESPACE, Release
 from kubelab.archives import program_image
 from kubelab.cluster import holds_yet
+from kubelab.node import API_PORT
 from kubelab.programs import program
 from lab.images import MIB
 from lab.node import MIRROR_PORT, PEER_PORT, STATUS_PORT
 from lab.process import wait_until
 
+KUBELET_PORT = 10250
+VXLAN_PORT = 8472
 PYTHON = "/usr/local/bin/python3"
 CONNECT = """
 import socket, sys
@@ -53,6 +57,28 @@ def installed_with(cluster, values, *policies):
         if release.is_installed:
             release.uninstall()
         cluster.kubectl("delete", "namespace", NAMESPACE)
+
+
+@contextmanager
+def host_policy(cluster, **rules):
+    kind = "CiliumClusterwideNetworkPolicy"
+    spec = {"nodeSelector": {}, **rules}
+    cluster.apply({"apiVersion": "cilium.io/v2", "kind": kind, "metadata": {"name": "hosts"}, "spec": spec})
+    try:
+        yield
+    finally:
+        cluster.kubectl("delete", kind, "hosts")
+
+
+def host_firewall(cluster):
+    """A Cilium host firewall that allows only what Kubernetes and its pulls need."""
+    ports = [{"ports": [{"port": str(one)} for one in (API_PORT, KUBELET_PORT, VXLAN_PORT)]}]
+    services = [
+        str(ip_network(one.namespace.address)) for one in (cluster.registry, cluster.dns, cluster.site_dns)
+    ]
+    ingress = [{"fromEntities": ["all"], "toPorts": ports}]
+    egress = [{"toEntities": ["all"], "toPorts": ports}, {"toCIDR": services}]
+    return host_policy(cluster, ingress=ingress, egress=egress)
 
 
 class ClientPod:

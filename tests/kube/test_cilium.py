@@ -9,9 +9,18 @@ import yaml
 
 from kube.documents import code_block, command
 from kube.objects import daemon_set
-from kube.policies import DENY_ALL, SCRAPE, ClientPod, cleanup_events, installed_with, namespace, push
+from kube.policies import (
+    DENY_ALL,
+    SCRAPE,
+    ClientPod,
+    cleanup_events,
+    host_firewall,
+    host_policy,
+    installed_with,
+    namespace,
+    push,
+)
 from kube.release import IMAGE, NAME, NAMESPACE, Release
-from kubelab.node import API_PORT
 from lab.images import MIB
 from lab.node import MIRROR_PORT, PEER_PORT, STATUS_PORT
 from lab.process import BASE_PYTHON, CommandError, wait_until
@@ -20,8 +29,6 @@ from lab.registry import HOST
 pytestmark = pytest.mark.only_on("cilium")
 
 INSTALL = command("README.md", "scripts/install")
-KUBELET_PORT = 10250
-VXLAN_PORT = 8472
 NODE_NETWORK = "10.77.0.8/29"
 """The first five nodes, without the registry and the DNS servers."""
 
@@ -33,17 +40,6 @@ try:
 except OSError:
     print(0)
 """
-
-
-@contextmanager
-def host_policy(cluster, **rules):
-    kind = "CiliumClusterwideNetworkPolicy"
-    spec = {"nodeSelector": {}, **rules}
-    cluster.apply({"apiVersion": "cilium.io/v2", "kind": kind, "metadata": {"name": "hosts"}, "spec": spec})
-    try:
-        yield
-    finally:
-        cluster.kubectl("delete", kind, "hosts")
 
 
 @contextmanager
@@ -168,15 +164,7 @@ class TestTheHostFirewall:
     @pytest.fixture(scope="class")
     @classmethod
     def release(cls, cluster, values):
-        """The manual's values, behind a firewall that allows only what Kubernetes and its pulls need."""
-        ports = [{"ports": [{"port": str(one)} for one in (API_PORT, KUBELET_PORT, VXLAN_PORT)]}]
-        services = [
-            str(ip_network(one.namespace.address))
-            for one in (cluster.registry, cluster.dns, cluster.site_dns)
-        ]
-        ingress = [{"fromEntities": ["all"], "toPorts": ports}]
-        egress = [{"toEntities": ["all"], "toPorts": ports}, {"toCIDR": services}]
-        with host_policy(cluster, ingress=ingress, egress=egress), installed_with(cluster, values) as release:
+        with host_firewall(cluster), installed_with(cluster, values) as release:
             yield release
 
     def test_nodes_share_one_copy_and_an_outside_machine_reaches_no_port(self, cluster, release):

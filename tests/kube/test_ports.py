@@ -1,14 +1,12 @@
-"""The mirror beside programs that want its default port, as PyTorch does."""
+"""The mirror beside programs that want its port."""
 
 import socket
 
 import pytest
-import yaml
 
 from kube.objects import scheduled_pod
 from kube.release import IMAGE, Release
 from kubelab.archives import program_image
-from kubelab.cluster import ROOT
 from kubelab.programs import program
 from kubelab.runtime import PAUSE_IMAGE
 from lab.images import MIB
@@ -24,24 +22,24 @@ def names_port(node, port):
 
 @pytest.fixture(scope="module")
 def installed(cluster):
-    """A release that is installed while a training job declares the port on the last node."""
+    """A release that is installed while a job declares the port on the last node."""
     node, release = cluster.nodes[-1], Release(cluster, IMAGE)
-    training = scheduled_pod("training", PAUSE_IMAGE, labels={"kubernetes.io/hostname": node.name})
-    training["spec"]["hostNetwork"] = True
-    training["spec"]["containers"][0]["ports"] = [{"containerPort": MIRROR_PORT}]
+    rival = scheduled_pod("rival", PAUSE_IMAGE, labels={"kubernetes.io/hostname": node.name})
+    rival["spec"]["hostNetwork"] = True
+    rival["spec"]["containers"][0]["ports"] = [{"containerPort": MIRROR_PORT}]
     cluster.registry.start()
-    cluster.apply(training)
-    release.wait_running("training")
+    cluster.apply(rival)
+    release.wait_running("rival")
     release.install()
     yield release
-    cluster.kubectl("delete", "pod/training", "--ignore-not-found")
+    cluster.kubectl("delete", "pod/rival", "--ignore-not-found")
     release.uninstall()
     assert release.changed_nodes() == []
     release.wait_gone()
 
 
 def test_a_pod_that_declares_the_port_is_not_preempted(cluster, release):
-    assert cluster.get("pod", "training")["status"]["phase"] == "Running"
+    assert cluster.get("pod", "rival")["status"]["phase"] == "Running"
 
 
 def test_pulls_bypass_a_program_that_took_the_port_and_the_mirror_returns(cluster, release):
@@ -63,17 +61,17 @@ def test_pulls_bypass_a_program_that_took_the_port_and_the_mirror_returns(cluste
     assert names_port(node, MIRROR_PORT)
 
 
-def test_a_running_cluster_moves_to_the_training_ports(cluster, release):
+def test_a_running_cluster_moves_to_other_ports(cluster, release):
     first, second, _ = cluster.nodes
-    services = yaml.safe_load((ROOT / "deploy" / "training-ports.yaml").read_text())["service"]
+    ports = {"registry": 21600, "router": 21601, "metrics": 21602, "cleanup": 21603}
     reference = cluster.push(program_image(program("pause"), layers={83: MIB}), "team/moved", "v1")
     first.pull(reference)
 
-    release.begin_upgrade(*(f"service.{name}.port={one['port']}" for name, one in services.items()))
+    release.begin_upgrade(*(f"service.{name}.port={port}" for name, port in ports.items()))
     release.wait_ready(len(cluster.nodes))
 
     for node in cluster.nodes:
-        assert names_port(node, services["registry"]["port"])
+        assert names_port(node, ports["registry"])
         assert not names_port(node, MIRROR_PORT)
         assert not node.reaches("127.0.0.1", MIRROR_PORT)
     release.wait_holder(second, reference, first.name)

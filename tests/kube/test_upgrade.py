@@ -1,29 +1,24 @@
 """From the previous release to this one and back, under continuous pulls. The tests run in this order."""
 
-import threading
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
-from itertools import count
-
 import pytest
 
 from kube.documents import code_block, command
-from kube.release import IMAGE, NAME, NAMESPACE, Release
+from kube.objects import pod
+from kube.policies import PYTHON
+from kube.release import CHART, IMAGE, NAME, NAMESPACE, Release
+from kube.upgrading import assert_shares, continuous_pulls, upgraded_nodes
 from kubelab.archives import read_archive
-from lab import images
-from lab.built import previous_image_archive, previous_release
-from lab.images import MIB
+from lab.built import PREVIOUS_MIRROR_PORT, previous_image_archive, previous_release
 from lab.node import MIRROR_PORT
 from lab.process import CommandError, wait_until
 from lab.registry import HOST
-from spegel_gossip.version import __version__
 
 pytestmark = pytest.mark.timeout(1200)
 
 UPGRADE = "docs/tasks/upgrade.md"
 INSTALL = command("README.md", "scripts/install")
-NEW_IN_THE_ENTRY = (b"Cookie", b"BEGIN CERTIFICATE", f"https://127.0.0.1:{MIRROR_PORT}".encode())
-_seeds = count(700)
+PYTORCH_PORTS = (29500, 29501, 29502)
+LISTEN = "import socket, sys; [socket.create_server(('', int(port))) for port in sys.argv[1:]]"
 
 
 def from_manual(cluster, page, containing, *, tag):
@@ -34,13 +29,6 @@ def from_manual(cluster, page, containing, *, tag):
         .replace("kubeadm.yaml", cluster.values_file)
     )
     return block.replace("REGISTRY", HOST).replace("TAG", tag)
-
-
-def new_image(cluster):
-    """Share no layer with other tests. A node that has only its snapshot would not hold the whole image."""
-    seed = next(_seeds)
-    image = images.image(seed, (MIB, 2 * MIB))
-    return cluster.push(image, f"team/app-{seed}", "v1"), image
 
 
 @pytest.fixture(scope="module")
@@ -58,53 +46,14 @@ def release(cluster):
     release.wait_gone()
 
 
-@contextmanager
-def continuous_pulls(cluster):
-    """Have each node pull and remove the same images in turn, and raise the error of any pull that fails."""
-    references, is_over = [new_image(cluster)[0] for _ in range(4)], threading.Event()
-
-    def keep_pulling(node):
-        done = 0
-        while not is_over.wait(1):
-            reference = references[done % len(references)]
-            node.pull(reference)
-            node.remove_image(reference)
-            done += 1
-        return done
-
-    with ThreadPoolExecutor(len(cluster.nodes)) as pool:
-        pullers = [pool.submit(keep_pulling, node) for node in cluster.nodes]
-        try:
-            yield
-        finally:
-            is_over.set()
-    counts = [puller.result() for puller in pullers]
-    assert min(counts) > 1
-    print(f"{sum(counts)} pulls, and none failed")  # noqa: T201
-
-
-def upgraded_nodes(cluster, release):
-    return [node for node in cluster.nodes if release.status(node).get("version") == __version__]
-
-
 def cluster_names(cluster, release):
     return {release.status(node)["cluster"] for node in cluster.nodes}
 
 
-def nodes_with(cluster, text):
-    """Return the nodes that have `text` in a hosts.toml."""
-    return [node for node in cluster.nodes if any(text in file for file in node.hosts_files().values())]
-
-
-def assert_shares(cluster, release, *, holder, puller):
-    reference, image = new_image(cluster)
-    holder.pull(reference)
-    release.wait_holder(puller, reference, holder.name)
-    sent = cluster.registry.blob_bytes(image)
-
-    puller.pull(reference)
-
-    assert cluster.registry.blob_bytes(image) == sent > 0
+def nodes_with(cluster, port):
+    """Return the nodes whose hosts.toml files name a mirror on this port."""
+    entry = f"https://127.0.0.1:{port}".encode()
+    return [node for node in cluster.nodes if any(entry in file for file in node.hosts_files().values())]
 
 
 def test_old_and_new_nodes_share_images_during_the_manuals_upgrade(cluster, release):
@@ -125,8 +74,22 @@ def test_old_and_new_nodes_share_images_during_the_manuals_upgrade(cluster, rele
 
     assert upgraded_nodes(cluster, release) == cluster.nodes
     assert (release.key(), release.restarts()) == (key, 0)
-    for text in NEW_IN_THE_ENTRY:
-        assert nodes_with(cluster, text) == cluster.nodes
+    assert nodes_with(cluster, MIRROR_PORT) == cluster.nodes
+    assert nodes_with(cluster, PREVIOUS_MIRROR_PORT) == []
+
+
+def test_a_job_on_the_host_network_listens_on_pytorchs_ports(cluster, release):
+    job = pod("training", IMAGE, node=cluster.nodes[0].name)
+    job["spec"] |= {"hostNetwork": True, "restartPolicy": "Never"}
+    job["spec"]["containers"][0] |= {
+        "command": [PYTHON, "-c", LISTEN, *map(str, PYTORCH_PORTS)],
+        "ports": [{"containerPort": port} for port in PYTORCH_PORTS],
+    }
+
+    cluster.apply(job)
+
+    cluster.kubectl("wait", "--for=jsonpath={.status.phase}=Succeeded", "--timeout=50s", "pod/training")
+    cluster.kubectl("delete", "pod/training")
 
 
 def test_the_previous_release_works_again_after_a_rollback(cluster, release):
@@ -135,9 +98,17 @@ def test_the_previous_release_works_again_after_a_rollback(cluster, release):
         release.wait_ready(len(cluster.nodes))
 
     assert (upgraded_nodes(cluster, release), release.restarts()) == ([], 0)
-    for text in NEW_IN_THE_ENTRY:
-        assert nodes_with(cluster, text) == []
-    assert nodes_with(cluster, f"http://127.0.0.1:{MIRROR_PORT}".encode()) == cluster.nodes
+    assert nodes_with(cluster, MIRROR_PORT) == []
+    assert nodes_with(cluster, PREVIOUS_MIRROR_PORT) == cluster.nodes
+    assert_shares(cluster, release, holder=cluster.nodes[0], puller=cluster.nodes[1])
+
+
+@pytest.mark.matrix
+def test_an_upgrade_that_reuses_the_values_keeps_the_previous_ports(cluster, release):
+    cluster.helm("upgrade", NAME, str(CHART), "-n", NAMESPACE, "--reuse-values", "--set=image.tag=dev")
+    release.wait_ready(len(cluster.nodes))
+
+    assert upgraded_nodes(cluster, release) == nodes_with(cluster, PREVIOUS_MIRROR_PORT) == cluster.nodes
     assert_shares(cluster, release, holder=cluster.nodes[0], puller=cluster.nodes[1])
 
 
@@ -145,7 +116,7 @@ def test_the_installers_upgrade_keeps_the_default_name(cluster, release):
     with continuous_pulls(cluster):
         cluster.shell(INSTALL)
 
-    assert upgraded_nodes(cluster, release) == cluster.nodes
+    assert upgraded_nodes(cluster, release) == nodes_with(cluster, MIRROR_PORT) == cluster.nodes
     assert cluster_names(cluster, release) == {NAME}
 
 

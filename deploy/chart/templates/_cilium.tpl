@@ -43,12 +43,54 @@ A cluster-wide policy has no namespace of its own, so each selector says which n
 {{- toYaml $expressions }}
 {{- end }}
 
-{{/* The ports of a rule for the traffic between mirrors. */}}
-{{- define "spegel-gossip.ciliumPeerPorts" -}}
+{{/* The ports of a rule. Takes (list PORTS PROTOCOL...). */}}
+{{- define "spegel-gossip.ciliumPorts" -}}
 toPorts:
   - ports:
-      - port: {{ .Values.service.router.port | quote }}
-        protocol: UDP
-      - port: {{ .Values.service.router.port | quote }}
-        protocol: TCP
+      {{- range $port := first . }}
+      {{- range rest $ }}
+      - port: {{ int $port | quote }}
+        protocol: {{ . }}
+      {{- end }}
+      {{- end }}
+{{- end }}
+
+{{/* The start of a policy's spec. */}}
+{{- define "spegel-gossip.ciliumScope" -}}
+# Select all nodes. Cilium's host endpoints lack the kubernetes.io labels, so the chart's nodeSelector would match none.
+nodeSelector: {}
+# Allow only. A default-deny host policy would cut off the kubelet and SSH.
+enableDefaultDeny:
+  ingress: false
+  egress: false
+{{- end }}
+
+{{/* The ingress rules for the traffic between mirrors. Takes (list ROOT PORTS). */}}
+{{- define "spegel-gossip.ciliumPeerIngress" -}}
+{{- $ports := include "spegel-gossip.ciliumPorts" (list (last .) "UDP" "TCP") -}}
+# Gossip and directory (UDP), transfers between nodes (TCP); from nodes, never from pods.
+- fromEntities: [remote-node]
+  {{- $ports | nindent 2 }}
+{{- with (first .).Values.networkPolicy.cilium.nodeCIDRs }}
+# A new node counts as `world` until its agent has registered it.
+- fromCIDR: {{ toJson . }}
+  {{- $ports | nindent 2 }}
+{{- end }}
+{{- end }}
+
+{{/* The egress rules for the same traffic. Takes (list ROOT PORTS). */}}
+{{- define "spegel-gossip.ciliumPeerEgress" -}}
+{{- $ports := include "spegel-gossip.ciliumPorts" (list (last .) "UDP" "TCP") -}}
+# Do not remove this rule, although it matches nothing. Cilium before 1.16 ignores enableDefaultDeny and would deny all
+# other traffic. Those versions do not support cidrGroupRef in egress either, so they reject the whole policy.
+- toCIDRSet:
+    - cidrGroupRef: spegel-gossip-needs-cilium-1.16
+  {{- include "spegel-gossip.ciliumPorts" (list (list (first (last .))) "TCP") | nindent 2 }}
+# The traffic between mirrors, outbound.
+- toEntities: [remote-node]
+  {{- $ports | nindent 2 }}
+{{- with (first .).Values.networkPolicy.cilium.nodeCIDRs }}
+- toCIDR: {{ toJson . }}
+  {{- $ports | nindent 2 }}
+{{- end }}
 {{- end }}

@@ -1,5 +1,7 @@
 {{- include "spegel-gossip.restoreSections" . -}}
 {{- if .Values.networkPolicy.cilium.enabled }}
+{{- $peerPorts := include "spegel-gossip.peerPorts" . | fromJsonArray }}
+{{- $statusPorts := include "spegel-gossip.ciliumPorts" (list (include "spegel-gossip.statusPorts" . | fromJsonArray) "TCP") }}
 apiVersion: cilium.io/v2
 kind: CiliumClusterwideNetworkPolicy
 metadata:
@@ -8,52 +10,20 @@ metadata:
     {{- include "spegel-gossip.labels" (list . dict dict) | nindent 4 }}
 spec:
   description: Allows spegel-gossip's traffic through a default-deny host firewall.
-  # Select all nodes. Cilium's host endpoints lack the kubernetes.io labels, so the chart's nodeSelector would match none.
-  nodeSelector: {}
-  # Allow only. A default-deny host policy would cut off the kubelet and SSH.
-  enableDefaultDeny:
-    ingress: false
-    egress: false
+  {{- include "spegel-gossip.ciliumScope" . | nindent 2 }}
   # Port {{ .Values.service.registry.port }}, the registry, needs no rule: policies do not apply to loopback.
   ingress:
-    # {{ .Values.service.router.port }}: gossip and directory (UDP), transfers between nodes (TCP); from nodes, never from pods.
-    - fromEntities: [remote-node]
-      {{- include "spegel-gossip.ciliumPeerPorts" $ | nindent 6 }}
-    {{- with .Values.networkPolicy.cilium.nodeCIDRs }}
-    # A new node counts as `world` until its agent has registered it.
-    - fromCIDR: {{ toJson . }}
-      {{- include "spegel-gossip.ciliumPeerPorts" $ | nindent 6 }}
-    {{- end }}
-    # {{ .Values.service.metrics.port }}: the kubelet's probes, from the node itself.
+    {{- include "spegel-gossip.ciliumPeerIngress" (list . $peerPorts) | nindent 4 }}
+    # The kubelet's probes, from the node itself.
     - fromEntities: [host]
-      toPorts:
-        - ports:
-            - port: {{ .Values.service.metrics.port | quote }}
-              protocol: TCP
+      {{- $statusPorts | nindent 6 }}
     {{- range .Values.networkPolicy.metricsFrom }}
-    # {{ $.Values.service.metrics.port }}: metrics.
+    # Metrics.
     - {{ include "spegel-gossip.ciliumSource" (list $ .) | indent 6 | trim }}
-      toPorts:
-        - ports:
-            - port: {{ $.Values.service.metrics.port | quote }}
-              protocol: TCP
+      {{- $statusPorts | nindent 6 }}
     {{- end }}
   egress:
-    # Do not remove this rule, although it matches nothing. Cilium before 1.16 ignores enableDefaultDeny and would deny all
-    # other traffic. Those versions do not support cidrGroupRef in egress either, so they reject the whole policy.
-    - toCIDRSet:
-        - cidrGroupRef: spegel-gossip-needs-cilium-1.16
-      toPorts:
-        - ports:
-            - port: {{ .Values.service.router.port | quote }}
-              protocol: TCP
-    # {{ .Values.service.router.port }}: the same traffic, outbound.
-    - toEntities: [remote-node]
-      {{- include "spegel-gossip.ciliumPeerPorts" $ | nindent 6 }}
-    {{- with .Values.networkPolicy.cilium.nodeCIDRs }}
-    - toCIDR: {{ toJson . }}
-      {{- include "spegel-gossip.ciliumPeerPorts" $ | nindent 6 }}
-    {{- end }}
+    {{- include "spegel-gossip.ciliumPeerEgress" (list . $peerPorts) | nindent 4 }}
     # 53: DNS.
     - toEntities: [cluster]
       toPorts:
@@ -70,4 +40,18 @@ spec:
             - port: "6443"
               protocol: TCP
     {{- end }}
+{{- with include "spegel-gossip.rollbackPolicyMetadata" (list . "cilium.io/v2" "CiliumClusterwideNetworkPolicy" "" $peerPorts) }}
+---
+apiVersion: cilium.io/v2
+kind: CiliumClusterwideNetworkPolicy
+metadata:
+  {{- . | nindent 2 }}
+spec:
+  description: Keeps spegel-gossip's new peer port open during a rollback.
+  {{- include "spegel-gossip.ciliumScope" $ | nindent 2 }}
+  ingress:
+    {{- include "spegel-gossip.ciliumPeerIngress" (list $ (list $.Values.service.router.port)) | nindent 4 }}
+  egress:
+    {{- include "spegel-gossip.ciliumPeerEgress" (list $ (list $.Values.service.router.port)) | nindent 4 }}
+{{- end }}
 {{- end }}

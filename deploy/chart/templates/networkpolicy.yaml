@@ -1,5 +1,6 @@
 {{- include "spegel-gossip.restoreSections" . -}}
 {{- if .Values.networkPolicy.enabled }}
+{{- $peerPorts := include "spegel-gossip.peerPorts" . | fromJsonArray }}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -14,35 +15,21 @@ spec:
   policyTypes: [Ingress, Egress]
   # Port {{ .Values.service.registry.port }}, the registry, needs no rule: traffic from the pod's own node is always allowed.
   ingress:
-    # {{ .Values.service.router.port }}: gossip and directory (UDP), transfers between nodes (TCP).
-    - from:
-        - podSelector:
-            matchLabels:
-              {{- include "spegel-gossip.selectorLabels" . | nindent 14 }}
-      ports:
-        - port: {{ .Values.service.router.port }}
-          protocol: UDP
-        - port: {{ .Values.service.router.port }}
-          protocol: TCP
+    # Gossip and directory (UDP), transfers between nodes (TCP). A second port is for the pods that an upgrade replaces.
+    {{- include "spegel-gossip.peerRule" (list . "from" $peerPorts) | nindent 4 }}
     {{- with .Values.networkPolicy.metricsFrom }}
-    # {{ $.Values.service.metrics.port }}: metrics. The kubelet's probes come from the node.
+    # Metrics. The kubelet's probes come from the node.
     - from:
         {{- toYaml . | nindent 8 }}
       ports:
-        - port: {{ $.Values.service.metrics.port }}
+        {{- range include "spegel-gossip.statusPorts" $ | fromJsonArray }}
+        - port: {{ int . }}
           protocol: TCP
+        {{- end }}
     {{- end }}
   egress:
-    # {{ .Values.service.router.port }}: the same traffic, outbound.
-    - to:
-        - podSelector:
-            matchLabels:
-              {{- include "spegel-gossip.selectorLabels" . | nindent 14 }}
-      ports:
-        - port: {{ .Values.service.router.port }}
-          protocol: UDP
-        - port: {{ .Values.service.router.port }}
-          protocol: TCP
+    # The same traffic between mirrors, outbound.
+    {{- include "spegel-gossip.peerRule" (list . "to" $peerPorts) | nindent 4 }}
     # Probes that tell whether a registry is down.
     {{- with .Values.networkPolicy.registryEgress }}
     {{- toYaml . | nindent 4 }}
@@ -64,4 +51,20 @@ spec:
         - port: 6443
           protocol: TCP
     {{- end }}
+{{- with include "spegel-gossip.rollbackPolicyMetadata" (list . "networking.k8s.io/v1" "NetworkPolicy" (include "spegel-gossip.namespace" .) $peerPorts) }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  {{- . | nindent 2 }}
+spec:
+  podSelector:
+    matchLabels:
+      {{- include "spegel-gossip.selectorLabels" $ | nindent 6 }}
+  policyTypes: [Ingress, Egress]
+  ingress:
+    {{- include "spegel-gossip.peerRule" (list $ "from" (list $.Values.service.router.port)) | nindent 4 }}
+  egress:
+    {{- include "spegel-gossip.peerRule" (list $ "to" (list $.Values.service.router.port)) | nindent 4 }}
+{{- end }}
 {{- end }}

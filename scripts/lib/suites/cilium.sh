@@ -8,8 +8,10 @@ need_lab clang-19=clang-19 bpftool=bpftool
 sh scripts/make cilium
 case "${1:-}" in
 "" | -*)
+    sh scripts/make helm
+    sh scripts/make previous image
     set -- tests/kube/test_confinement.py tests/kube/test_network_policy.py tests/kube/test_blocked_api_server.py \
-        tests/kube/test_cilium.py "$@"
+        tests/kube/test_cilium.py tests/kube/test_mixed_rollout.py "$@"
     ;;
 esac
 exec sh scripts/test kubeadm "$@" --kubernetes kubeadm-cilium --timeout 1800
