@@ -1,12 +1,12 @@
 {{/*
-The ports that a network policy opens, as a JSON list. Takes (list ROOT PORT_NAME PORT PREVIOUS_DEFAULT).
+The ports that a network policy opens, as a JSON list. Takes (list ROOT NAME_PREFIX PORT PREVIOUS_DEFAULT).
 
 A policy changes at once, but the pods change one by one. So the list also has the ports of the running pods. Without
 cluster access, as under Argo CD, those pods are assumed to have the previous release's default.
 */}}
 {{- define "spegel-gossip.portsInUse" -}}
 {{- $root := index . 0 }}
-{{- $name := index . 1 }}
+{{- $prefix := index . 1 }}
 {{- $ports := list (int (index . 2)) }}
 {{- $selector := include "spegel-gossip.selectorLabels" $root | fromYaml }}
 {{- $pods := lookup "v1" "Pod" (include "spegel-gossip.namespace" $root) "" }}
@@ -15,7 +15,7 @@ cluster access, as under Argo CD, those pods are assumed to have the previous re
 {{- if deepEqual $selector (pick (.metadata.labels | default dict) "app.kubernetes.io/name" "app.kubernetes.io/instance") }}
 {{- range .spec.containers }}
 {{- if eq .name "mirror" }}
-{{- range .ports }}{{ if eq (toString .name) $name }}{{ $ports = append $ports (int .containerPort) }}{{ end }}{{ end }}
+{{- range .ports }}{{ if hasPrefix $prefix (toString .name) }}{{ $ports = append $ports (int .containerPort) }}{{ end }}{{ end }}
 {{- end }}
 {{- end }}
 {{- end }}
@@ -24,7 +24,7 @@ cluster access, as under Argo CD, those pods are assumed to have the previous re
 {{- end }}
 
 {{- define "spegel-gossip.peerPorts" -}}
-{{- include "spegel-gossip.portsInUse" (list . "peers-udp" .Values.service.router.port 29501) }}
+{{- include "spegel-gossip.portsInUse" (list . "peers-" .Values.service.router.port 29501) }}
 {{- end }}
 
 {{- define "spegel-gossip.statusPorts" -}}
