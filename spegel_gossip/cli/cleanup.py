@@ -26,7 +26,7 @@ from spegel_gossip.cli.cleanup_wait import begin_stand_in, cleanup_wait, stand_i
 from spegel_gossip.cli.hosts import HOSTS_SETTINGS, hosts_config, remove_and_report
 from spegel_gossip.cli.output import print_line
 from spegel_gossip.cli.settings import load_settings, setting_options
-from spegel_gossip.cli.state_files import remove_state_files
+from spegel_gossip.cli.state_files import remove_login_hashes, remove_state_files, restrict_state_files
 from spegel_gossip.config import admin_socket_path
 from spegel_gossip.config.values import named, parse_listen_address
 from spegel_gossip.diagnostics.admin.client import has_listener
@@ -137,6 +137,7 @@ def cleanup_node(
         steps.append(partial(_end_declarations, state_dir))
     if remove_hosts:
         steps.append(partial(_restore_hosts, values))
+    steps.append(partial(_protect_state, state_dir))
     steps.append(partial(_remove_data, values, admin_socket, content=remove_content, state=remove_state))
     errors = _run_steps(steps, admin_socket)
     if address is None:
@@ -172,6 +173,13 @@ def _run_steps(steps: Sequence[Callable[[], None]], admin_socket: Path) -> list[
 def _end_declarations(state_dir: Path) -> None:
     for ended in end_saved_declarations(state_dir):
         print_line(f"ended: {' '.join(ended.topic).strip()}")
+
+
+def _protect_state(state_dir: Path) -> None:
+    """Leave no hash of a secret, and nothing that other users can read, even if the state stays."""
+    remove_login_hashes(state_dir)
+    for failure in restrict_state_files(state_dir):
+        print_line(f"other users may still read {failure.filename} ({failure.strerror}): delete it", err=True)
 
 
 def _restore_hosts(values: Mapping[str, Any]) -> None:

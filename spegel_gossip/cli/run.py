@@ -20,9 +20,10 @@ with hidden_modules("rich"):
 
 from spegel_gossip.cli.output import print_line, printable
 from spegel_gossip.cli.settings import load_settings, setting_options
+from spegel_gossip.cli.state_files import restrict_state_files
 from spegel_gossip.config import SETTINGS, NodeConfig
 from spegel_gossip.config.paths import check_paths
-from spegel_gossip.config.values import LogFormat, LogLevel
+from spegel_gossip.config.values import LogFormat, LogLevel, Store
 from spegel_gossip.diagnostics.admin.server import record_log_line
 from spegel_gossip.errors import one_failure
 
@@ -75,12 +76,23 @@ def run(**flags: object) -> None:
     configure_logs(config.log_level, config.log_format)
     for warning in warnings:
         structlog.get_logger(__name__).warning("ambiguous setting", reason=warning)
+    _restrict_state(config)
     # Imported late, so that invalid settings are reported quickly.
     run_node = import_node()
     import trio
 
     with one_failure():
         trio.run(run_node, config, warnings)
+
+
+def _restrict_state(config: NodeConfig) -> None:
+    layout_root = config.layout_root_path if config.store is Store.LAYOUT else None
+    for failure in restrict_state_files(config.state_dir, layout_root=layout_root):
+        structlog.get_logger(__name__).warning(
+            "other users may be able to read the mirror's state; give the file to the mirror's user",
+            path=failure.filename,
+            reason=failure.strerror,
+        )
 
 
 def import_node() -> Callable[[NodeConfig, Sequence[str]], Awaitable[None]]:

@@ -7,9 +7,12 @@ import errno
 import os
 from collections.abc import Callable
 from pathlib import Path
+from typing import Final
+
+OWNER_ONLY: Final = 0o600
 
 
-def _write_and_sync(path: Path, content: bytes, *, flags: int = os.O_TRUNC, mode: int = 0o666) -> None:
+def _write_and_sync(path: Path, content: bytes, *, flags: int, mode: int) -> None:
     """Write and fsync a file, and remove it on failure."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | flags, mode)
     try:
@@ -23,7 +26,9 @@ def _write_and_sync(path: Path, content: bytes, *, flags: int = os.O_TRUNC, mode
         raise
 
 
-def replace_file(path: Path, content: bytes, *, is_due: Callable[[], bool] = lambda: True) -> bool:
+def replace_file(
+    path: Path, content: bytes, *, mode: int = OWNER_ONLY, is_due: Callable[[], bool] = lambda: True
+) -> bool:
     """Replace a file atomically, and return whether it was replaced.
 
     `is_due` is called just before the rename, and can return False to cancel it.
@@ -32,7 +37,7 @@ def replace_file(path: Path, content: bytes, *, is_due: Callable[[], bool] = lam
         OSError: the write failed. The old file is unchanged.
     """
     temporary = path.with_name(f"{path.name}.{os.getpid()}.tmp")
-    _write_and_sync(temporary, content)
+    _write_and_sync(temporary, content, flags=os.O_TRUNC, mode=mode)
     try:
         if is_due():
             temporary.replace(path)
@@ -50,7 +55,7 @@ def write_new_file(path: Path, content: bytes) -> None:
         FileExistsError: the path exists.
         OSError: the write failed. No partial file is left.
     """
-    _write_and_sync(path, content, flags=os.O_EXCL, mode=0o600)
+    _write_and_sync(path, content, flags=os.O_EXCL, mode=OWNER_ONLY)
 
 
 def sync_directory(path: str | Path) -> None:
@@ -67,7 +72,10 @@ def sync_directory(path: str | Path) -> None:
 
 
 class StateFile:
-    """A best-effort state file that survives restarts. Errors are logged, not raised."""
+    """A best-effort state file that survives restarts, and that only its owner can read.
+
+    Errors are logged, not raised.
+    """
 
     def __init__(self, path: Path, *, max_bytes: int, loss: str) -> None:
         """Set up access to the state file at `path`, of which at most `max_bytes` are read.

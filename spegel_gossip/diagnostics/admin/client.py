@@ -31,6 +31,13 @@ class NodeNotRunningError(AdminError):
     """No process listens on the admin socket: the node is stopped, or uses a different path."""
 
 
+def page_socket_path(admin_socket: Path) -> Path:
+    """Return where a node serves the status page. The plugin's `in_pod.py` repeats this rule."""
+    return admin_socket.with_name(
+        "page.sock" if admin_socket.name == "admin.sock" else f"{admin_socket.name}.page"
+    )
+
+
 def has_listener(path: Path) -> bool:
     """Return whether a process listens at `path`, even if its backlog is full.
 

@@ -7,6 +7,7 @@ driver     runs the timers and dispatches incoming messages
 transport  sends messages over UDP or HTTP
 facts      a cluster-wide key-value store for image and registry metadata
 fact_sharing  copies facts to the nodes that hold the images
+grant_expiry  drops the hashes of secrets under policies other than `login`
 tags       advertises and timestamps tags
 shared_content  decides which local blobs and tags are advertised, and under which keys
 holdings   keeps the proofs that blobs belong to repositories

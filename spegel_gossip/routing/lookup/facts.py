@@ -19,6 +19,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.directory.engine import Directory
 from spegel_gossip.routing.directory.messages import KeyResult
 from spegel_gossip.routing.lookup import metrics
+from spegel_gossip.routing.lookup.grant_expiry import GrantExpiry
 from spegel_gossip.routing.lookup.views import digest_of
 from spegel_gossip.util.multimap import MultiMap
 from spegel_gossip.util.saved_table import SavedTable
@@ -72,6 +73,7 @@ class FactTable:
         *,
         query: Callable[[PackedKey], Awaitable[tuple[KeyResult, object]]],
         purge_of: PurgeOf,
+        grant_expiry: GrantExpiry,
         wake_driver: Callable[[], None],
         on_confirmation: Callable[[str], None],
         on_topic_changed: Callable[[str], None],
@@ -84,6 +86,7 @@ class FactTable:
         self._directory = directory
         self._query = query
         self._purge_of = purge_of
+        self._grant_expiry = grant_expiry
         self._wake_driver = wake_driver
         # The listeners are built after this table.
         self._on_confirmation: Callable[[str], None] = lambda _name: None
@@ -185,7 +188,7 @@ class FactTable:
         """Store another node's fact if it is news about a topic that this node follows."""
         known = self.known(key)
         is_news = key.is_shared and fact != known and _newest(known, fact) == fact
-        if is_news and self.is_followed(key.topic) and not self.is_purged(key, fact):
+        if is_news and self.is_followed(key.topic) and not self._is_obsolete(key, fact):
             self._copies[key] = fact
             self._changed(key)
 
@@ -214,25 +217,36 @@ class FactTable:
 
     # Helpers.
 
+    def _is_obsolete(self, key: FactKey, fact: Fact) -> bool:
+        return self.is_purged(key, fact) or self._grant_expiry.has_expired(key)
+
     def _restore(self, saved: _SavedFacts) -> list[str]:
         """Load saved facts, and return their topics. These are held until the store has listed its images."""
         entries = [*saved.own, *saved.copies]
         topics = list(dict.fromkeys(key.topic for key, _ in entries))
         self._holds.update(topics)
+        for key, _ in entries:
+            self._record_tag(key)
         for key, fact in saved.own:
-            self.publish(key, fact)
+            if not self._grant_expiry.has_expired(key):
+                self.publish(key, fact)
         for key, fact in saved.copies:
             self.keep_copy(key, fact)
         self.state_file.mark_saved()
-        if any(self.is_purged(key, fact) for key, fact in entries):
+        if any(self._is_obsolete(key, fact) for key, fact in entries):
             self.state_file.changed()
         return topics
+
+    def _record_tag(self, key: FactKey) -> None:
+        if key.kind in _TAG_KINDS:
+            self._grant_expiry.record_tag(key.subject)
 
     def _snapshot(self) -> _SavedFacts:
         own = [(key, fact) for key, fact in self._own.items() if key.kind.is_durable]
         return _SavedFacts(own, list(self._copies.items()))
 
     def _changed(self, key: FactKey) -> None:
+        self._record_tag(key)
         self._advertise(key)
         if key.kind.is_durable:
             self._trim(key.topic)

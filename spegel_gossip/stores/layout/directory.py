@@ -252,7 +252,7 @@ class LayoutDirectory:
         return self.index_signature() == seen
 
     def _replace(self, name: str, content: bytes, *, is_due: Callable[[], bool] = lambda: True) -> bool:
-        has_replaced = replace_file(self.path / name, content, is_due=is_due)
+        has_replaced = replace_file(self.path / name, content, mode=0o666, is_due=is_due)
         sync_directory(self.path)
         return has_replaced
 

@@ -1,13 +1,16 @@
-"""`cleanup node --remove-state` in a directory that other programs use too."""
+"""Protecting and removing the state, in a directory that other programs use too."""
 
+import json
 import re
 import signal
+import stat
 from pathlib import Path
 
 import pytest
 
 import spegel_gossip
 from spegel_gossip.cli.main import run_cli
+from spegel_gossip.cli.state_files import restrict_state_files
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores.layout.directory import INGEST_FILES, LayoutDirectory
 
@@ -52,7 +55,7 @@ def test_every_state_file_that_the_source_names_is_deleted(tmp_path):
         for constant in re.findall(r"state_dir / ([A-Z_]+)", text)
     }
     fill(tmp_path)
-    make(tmp_path, names)
+    make(tmp_path, [*names - {"trust"}, f"trust/{DIGEST.hex}/_default/hosts.toml"])
 
     assert "members.json" in names
     assert left_after_cleanup(tmp_path) == set()
@@ -82,3 +85,65 @@ def test_symlinks_are_neither_followed_nor_deleted(tmp_path):
     before = {path.relative_to(tmp_path) for path in tmp_path.rglob("*")}
 
     assert left_after_cleanup(tmp_path) == before
+
+
+def open_to_all(root):
+    for path in (root, *root.rglob("*")):
+        path.chmod(0o755 if path.is_dir() else 0o644)
+
+
+def readable_by_others(directory):
+    shown = [path for path in directory.iterdir() if path.stat().st_mode & (stat.S_IRGRP | stat.S_IROTH)]
+    return {path.name for path in shown}
+
+
+def clean_but_keep_state(state):
+    assert run_cli(["cleanup", "node", "--keep-hosts", "--keep-declarations", f"--state-dir={state}"]) == 0
+
+
+@pytest.mark.parametrize("protect", [restrict_state_files, clean_but_keep_state])
+def test_other_users_lose_the_state_of_earlier_releases_and_nothing_else(tmp_path, protect):
+    fill(tmp_path)
+    make(tmp_path, ["notes.json", "other.1.tmp", "kubelet/members.json"])
+    (tmp_path / "doubted.json").symlink_to("notes.json")
+    open_to_all(tmp_path)
+
+    protect(tmp_path)
+
+    assert readable_by_others(tmp_path) == {"notes.json", "other.1.tmp", "kubelet", "doubted.json"}
+    assert stat.S_IMODE(tmp_path.stat().st_mode) == 0o755
+    assert {path.name for path in tmp_path.glob("*.tmp")} == {"other.1.tmp"}
+    assert all((tmp_path / f"{name}.json").exists() for name in RELEASED)
+
+
+def test_a_directory_named_layout_is_restricted_only_if_it_is_the_mirrors(tmp_path):
+    make(tmp_path, ["theirs/layout/notes", "ours/facts.json"])
+    open_to_all(tmp_path)
+
+    restrict_state_files(tmp_path / "theirs", layout_root=tmp_path / "elsewhere")
+    restrict_state_files(tmp_path / "ours", layout_root=tmp_path / "ours" / "layout")
+
+    assert readable_by_others(tmp_path / "theirs") == {"layout"}
+    assert ((tmp_path / "ours" / "layout").is_dir(), readable_by_others(tmp_path / "ours")) == (True, set())
+
+
+def test_the_uninstall_deletes_the_hashes_of_secrets_and_keeps_the_other_facts(tmp_path):
+    grant, tag, newer = (
+        [kind, "r.test/app", 1, str(DIGEST), "a newer field"] for kind in ("granted", "confirmed", "newer")
+    )
+    (file := tmp_path / "facts.json").write_text(
+        json.dumps({"facts": [grant, tag], "copies": [newer, grant]})
+    )
+
+    clean_but_keep_state(tmp_path)
+
+    assert json.loads(file.read_text()) == {"facts": [tag], "copies": [newer]}
+
+
+@pytest.mark.parametrize("content", ['{"facts": [["granted", "r.test/app', '["granted"]'])
+def test_the_uninstall_deletes_a_damaged_file_that_has_hashes(tmp_path, content):
+    (tmp_path / "facts.json").write_text(content)
+
+    clean_but_keep_state(tmp_path)
+
+    assert list(tmp_path.iterdir()) == []

@@ -32,7 +32,7 @@ async def start(fetcher, virtual_time, monkeypatch):
             nodes = Nodes(nursery, stack, make_keyring())
 
             async def start(name="a", *, state_dir=None, resolve_policies=FALLBACK, **config):
-                node = await nodes.make(name, state_dir=state_dir)
+                node = await nodes.make(name, state_dir=state_dir, policies=resolve_policies)
                 node.meets(*(one.node for one in mirrors if not one.node.scope.cancel_called))
                 mirror = MirrorUnderTest(
                     node, fetcher, wall_clock, RegistryConfig(resolve_policies=resolve_policies, **config)

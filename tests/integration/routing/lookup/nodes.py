@@ -29,6 +29,7 @@ from spegel_gossip.net.wire.sockets import open_peer_sockets
 from spegel_gossip.node.declarations import DeclarationControl
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
+from spegel_gossip.oci.resolve_policy import ResolvePolicies
 from spegel_gossip.routing.lookup.choice import HolderChoice
 from spegel_gossip.routing.lookup.holdings import Holdings
 from spegel_gossip.routing.lookup.indexer import ImageIndexer
@@ -38,6 +39,8 @@ from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.events import MemberDied, MemberJoined, NoteReceived
 from spegel_gossip.swim.introspection import MemberDetail
 from spegel_gossip.swim.member import Member, MemberRecord, MemberState
+
+LOGIN = ResolvePolicies.parse([".=login"])
 
 
 class CountingDatagrams(Datagrams):
@@ -139,6 +142,7 @@ class Nodes:
         clock: Callable[[], float] = wall_time,
         keyring: Keyring | None = None,
         cluster: str = "test",
+        policies: ResolvePolicies = LOGIN,
     ) -> LookupNode:
         sockets = open_peer_sockets("127.0.0.1", 0)
         self._stack.callback(sockets.close)
@@ -179,6 +183,7 @@ class Nodes:
                 state_dir=state_dir,
             ),
             purge_of=declarations.purge_of,
+            policies=policies,
             rng=rng,
             state_dir=state_dir,
             spread_interval=0.05,

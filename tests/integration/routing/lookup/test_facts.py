@@ -12,6 +12,7 @@ from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
 from spegel_gossip.interfaces.messages import encode
 from spegel_gossip.interfaces.routing import Purge
 from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.resolve_policy import ResolvePolicies
 from spegel_gossip.routing.lookup import facts as facts_module
 from spegel_gossip.routing.lookup.fact_sharing import FACTS_PATH, FactExchange, SharedFact
 
@@ -85,6 +86,50 @@ async def test_saved_facts_and_copies_wait_for_the_store_to_list_its_images(node
     assert (facts.own(CONFIRMED), facts.known(CONFIRMED)) == (None, Fact(2, NEW))
 
 
+IMAGE = f"{REPOSITORY} logins {OLD}"
+GRANT = FactKey(FactKind.GRANTED, f"{IMAGE} at {NEW}")
+KEEPS_GRANTS = [
+    ([], False),
+    (["/other=login"], False),
+    (["/app=fallback", ".=login"], False),
+    ([":edge$=login"], False),
+    (["/app$=login"], True),
+    ([":stable$=login"], True),
+]
+
+
+@pytest.mark.parametrize("table", ["facts", "copies"])
+@pytest.mark.parametrize(("rules", "is_kept"), KEEPS_GRANTS)
+async def test_a_saved_grant_expires_unless_its_image_has_the_policy_login(
+    nodes, tmp_path, table, rules, is_kept
+):
+    saved = {"facts": [], "copies": [["confirmed", TAG, 2, str(OLD)]]}
+    saved[table].insert(0, ["granted", GRANT.subject, 1, str(OLD)])
+    (file := tmp_path / "facts.json").write_text(json.dumps(saved))
+
+    facts = (await nodes.make("a", state_dir=tmp_path, policies=ResolvePolicies.parse(rules))).lookup.facts
+    with trio.move_on_after(0):  # The table saves its changes when it is cancelled.
+        await facts.state_file.run()
+
+    assert (await facts.lookup(GRANT) is not None, GRANT.subject in file.read_text()) == (is_kept, is_kept)
+    assert TAG in file.read_text()
+
+
+@pytest.mark.parametrize(("rules", "is_kept"), KEEPS_GRANTS)
+async def test_a_node_copies_a_grant_only_under_the_policy_login(nodes, rules, is_kept):
+    a, b = await nodes.make("a"), await nodes.make("b", policies=ResolvePolicies.parse(rules))
+    a.meets(b)
+    b.lookup.facts.hold(IMAGE)
+    b.lookup.facts.publish(CONFIRMED, Fact(2, OLD))
+    later = FactKey(FactKind.PRIVATE, IMAGE)
+
+    for key in (GRANT, later):
+        a.lookup.facts.publish(key, Fact(1))
+
+    await until_true(lambda: b.lookup.facts.known(later))
+    assert (b.lookup.facts.known(GRANT) is not None) == is_kept
+
+
 async def test_a_move_reaches_more_holders_than_a_lookup_lists_and_nobody_else(nodes):
     mover, bystander, *holders = everybody = [await nodes.make(f"n{number}") for number in range(9)]
     for at, node in enumerate(everybody):
@@ -102,7 +147,7 @@ async def test_a_move_reaches_more_holders_than_a_lookup_lists_and_nobody_else(n
 async def test_the_followers_of_a_full_topic_agree_on_its_newest_facts(nodes):
     a, b, _ = await nodes.three()
     limit, tables = facts_module.MAX_FACTS_PER_TOPIC, (a.lookup.facts, b.lookup.facts)
-    entries = [(FactKey(FactKind.GRANTED, f"{TAG} at {number}"), Fact(number)) for number in range(limit + 9)]
+    entries = [(FactKey(FactKind.PUBLIC, f"{TAG} at {number}"), Fact(number)) for number in range(limit + 9)]
     for facts in tables:
         facts.hold(TAG)
 
