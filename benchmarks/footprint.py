@@ -38,6 +38,7 @@ from benchmarks.programs import (
 from kubelab.archives import write_archive
 from lab.containerd import NEWEST, Containerd
 from lab.images import INDEX, LAYER_GZIP, Artifact, Blob, image_of
+from lab.page import read_page
 from lab.process import wait_until
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
@@ -96,7 +97,7 @@ def measure_cluster(bench: Bench, containerd: Containerd, name: str, count: int,
         bench.figure("of which the watchdog, MiB", totals[0] - anonymous_mebibytes(nodes[0].process.pid))
         if name == "ours":
             bench.at_most("median MiB", median(totals), limit)
-        _request(nodes[:1], "/")
+        read_page(nodes[0].directory / "state", "/")
         bench.figure("after the status page, MiB", total_mebibytes(nodes[0]))
 
 

@@ -22,6 +22,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from benchmarks.harness import ROOT, Bench, product_commit, run
 from benchmarks.programs import LoopbackMirror, checkouts, cpu_seconds, get, running, write_key
 from lab.containerd import NEWEST, Containerd
+from lab.page import read_page
 from lab.process import Process, wait_until
 
 START_TIMEOUT = 180.0
@@ -61,7 +62,9 @@ class IdleNode(LoopbackMirror):
     def alive(self) -> int:
         """Return the number of members that the node sees as alive, or 0 if it is unreachable."""
         try:
-            return int(json.loads(get(self.status, "/api/status.json"))["members"]["alive"])
+            return int(
+                json.loads(read_page(self.directory / "state", "/api/status.json")[1])["members"]["alive"]
+            )
         except OSError, KeyError, ValueError:
             return 0
 

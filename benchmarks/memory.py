@@ -12,7 +12,6 @@ from __future__ import annotations
 import os
 import re
 import socket
-import ssl
 import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -26,7 +25,7 @@ from e2e.herds import Herd
 from lab import images
 from lab.cluster import Lab
 from lab.containerd import NEWEST
-from lab.node import MIRROR_PORT, Node
+from lab.node import Node
 from lab.registry import HOST
 from lab.sites import LARGEST_MTU, remote_site, set_mtu
 from spegel_gossip.transfer.config import TransferConfig
@@ -133,13 +132,10 @@ def lone(bench: Bench, lab: Lab, name: str, digest: str) -> None:
 
 def _read(node: Node, digest: str, count: int) -> socket.socket:
     """Request a blob from a node's mirror, discard the first `count` bytes, and return the connection."""
-    sock = node.namespace.connect("127.0.0.1", MIRROR_PORT, timeout=30.0)
+    sock = node.connect_to_mirror()
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, CRAWL)
-    if "https://127.0.0.1" in "".join(path.read_text() for path in node.hosts.glob("*/hosts.toml")):
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-        sock = context.wrap_socket(sock)
-    sock.sendall(f"GET /v2/bench/blobs/{digest}?ns={HOST} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
+    headers = "Host: localhost\r\nCookie: spegel-gossip=1"
+    sock.sendall(f"GET /v2/bench/blobs/{digest}?ns={HOST} HTTP/1.1\r\n{headers}\r\n\r\n".encode())
     if (status := sock.recv(12)) != b"HTTP/1.1 200":
         raise ConnectionError(f"node {node.name} responded with {status!r}")
     buffer = bytearray(MIB)

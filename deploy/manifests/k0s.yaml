@@ -251,10 +251,6 @@ spec:
             - name: containerd-config
               mountPath: "/host/etc/k0s/containerd.d"
               readOnly: true
-            # Shows which of the mirror's clients are pods.
-            - name: cgroups
-              mountPath: /host/sys/fs/cgroup
-              readOnly: true
             - name: content
               mountPath: "/var/lib/k0s/containerd/io.containerd.content.v1.content"
               readOnly: true
@@ -288,10 +284,6 @@ spec:
         - name: containerd
           hostPath:
             path: "/run/k0s"
-            type: Directory
-        - name: cgroups
-          hostPath:
-            path: /sys/fs/cgroup
             type: Directory
         - name: content
           hostPath:

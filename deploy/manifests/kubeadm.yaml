@@ -305,10 +305,6 @@ spec:
             - name: docker-config
               mountPath: /host/etc/docker
               readOnly: true
-            # Shows which of the mirror's clients are pods.
-            - name: cgroups
-              mountPath: /host/sys/fs/cgroup
-              readOnly: true
             - name: content
               mountPath: "/var/lib/containerd/io.containerd.content.v1.content"
               readOnly: true
@@ -348,10 +344,6 @@ spec:
         - name: containerd
           hostPath:
             path: "/run/containerd"
-            type: Directory
-        - name: cgroups
-          hostPath:
-            path: /sys/fs/cgroup
             type: Directory
         - name: content
           hostPath:

@@ -248,10 +248,6 @@ spec:
             - name: containerd-config
               mountPath: "/host/var/snap/microk8s/current/args"
               readOnly: true
-            # Shows which of the mirror's clients are pods.
-            - name: cgroups
-              mountPath: /host/sys/fs/cgroup
-              readOnly: true
             - name: content
               mountPath: "/var/snap/microk8s/common/var/lib/containerd/io.containerd.content.v1.content"
               readOnly: true
@@ -281,10 +277,6 @@ spec:
         - name: containerd
           hostPath:
             path: "/var/snap/microk8s/common/run"
-            type: Directory
-        - name: cgroups
-          hostPath:
-            path: /sys/fs/cgroup
             type: Directory
         - name: content
           hostPath:

@@ -250,10 +250,6 @@ spec:
             - name: containerd-config
               mountPath: "/host/var/lib/rancher/rke2/agent/etc/containerd"
               readOnly: true
-            # Shows which of the mirror's clients are pods.
-            - name: cgroups
-              mountPath: /host/sys/fs/cgroup
-              readOnly: true
             - name: content
               mountPath: "/var/lib/rancher/rke2/agent/containerd/io.containerd.content.v1.content"
               readOnly: true
@@ -283,10 +279,6 @@ spec:
         - name: containerd
           hostPath:
             path: "/run/k3s/containerd"
-            type: Directory
-        - name: cgroups
-          hostPath:
-            path: /sys/fs/cgroup
             type: Directory
         - name: content
           hostPath:

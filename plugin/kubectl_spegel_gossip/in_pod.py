@@ -24,6 +24,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from pathlib import Path
 from typing import IO, Any, Final
 
 CONTROL: Final = 0
@@ -113,6 +114,18 @@ def in_background(work: Callable[[], object]) -> threading.Thread:
     return thread
 
 
+def _connect_to_page(address: tuple[Any, ...]) -> socket.socket:
+    """Connect to the status page's Unix socket. Release 0.19.0 has none, and serves the page at `address`."""
+    state = os.environ.get("SPEGEL_GOSSIP_STATE_DIR") or "/var/lib/spegel-gossip"
+    admin = Path(os.environ.get("SPEGEL_GOSSIP_ADMIN_SOCKET") or f"{state}/admin.sock")
+    path = admin.with_name("page.sock" if admin.name == "admin.sock" else f"{admin.name}.page")
+    with socket.socket(socket.AF_UNIX) as page, suppress(FileNotFoundError, ConnectionRefusedError):
+        page.settimeout(CONNECT_TIMEOUT)
+        page.connect(os.fspath(path))
+        return page.dup()
+    return socket.create_connection(address, CONNECT_TIMEOUT)
+
+
 def _forward(frames: Iterator[tuple[int, bytes]], writer: FrameWriter) -> None:
     connections = Connections(writer)
     for channel, content in frames:
@@ -122,7 +135,7 @@ def _forward(frames: Iterator[tuple[int, bytes]], writer: FrameWriter) -> None:
         message = json.loads(content)
         opened, address = message["open"], tuple(message["address"])
         try:
-            connection = socket.create_connection(address, CONNECT_TIMEOUT)
+            connection = _connect_to_page(address)
         except OSError:
             writer.send(opened, b"")
         else:

@@ -4,6 +4,7 @@ from dataclasses import dataclass
 
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.checks import Readiness
+from spegel_gossip.endpoint.guests import Guests
 from spegel_gossip.endpoint.manifest_downloads import ManifestDownloads
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.endpoint.server import RegistryServer
@@ -31,6 +32,7 @@ class InspectedParts:
     lookup: Lookup
     registry: RegistryServer
     resolver: Resolver
+    guests: Guests
     manifest_downloads: ManifestDownloads
     readiness: Readiness
     fetcher: PeerBlobFetcher

@@ -65,7 +65,7 @@ def listen_for_status(config: NodeConfig) -> Iterator[socket.socket]:
         except ConfigError as exc:
             # Only port forwarding needs this listener, so the mirror starts without it.
             log.warning(
-                "cannot serve the status page on 127.0.0.1, so port forwarding to it will not work",
+                "cannot serve the status port on 127.0.0.1, so port forwarding to it will not work",
                 problem=str(exc),
             )
 

@@ -34,8 +34,8 @@ class Task:
 
 
 DIAGNOSTIC_TASKS: Final = {
-    "admin": Task("serves the admin socket"),
-    "status": Task("serves the status page, the metrics and the health probes"),
+    "admin": Task("serves the admin socket and the status page"),
+    "status": Task("serves the metrics and the health probes"),
     "loop-lag": Task("measures event loop lag"),
     "findings": Task("collects the health checks"),
     "file-checks": Task("checks the state directory, the key file and the free space"),

@@ -26,6 +26,11 @@ def node_root(path: Path) -> Path:
     return NODE_ROOT if os.access(NODE_ROOT / path.parent.relative_to("/"), os.X_OK) else OWN_ROOT
 
 
+def has_kubelet() -> bool:
+    """Return whether pods run on this machine. Every distribution keeps their logs in the same place."""
+    return is_in_pod() or os.path.lexists("/var/log/pods")
+
+
 def is_in_pod() -> bool:
     return _has_node_files(_mount_points())
 

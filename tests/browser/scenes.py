@@ -12,7 +12,6 @@ from typing import Any
 
 import trio
 
-from fakes.callers import refuse_nobody
 from fakes.reporting_members import ReportingMembers, held_image
 from spegel_gossip.diagnostics.cluster.reports import (
     NodeTraffic,
@@ -21,7 +20,7 @@ from spegel_gossip.diagnostics.cluster.reports import (
     SourceProgress,
     StatusReport,
 )
-from spegel_gossip.diagnostics.status.server import open_status_handler
+from spegel_gossip.diagnostics.status.server import open_page_handler
 from spegel_gossip.interfaces.messages import encode
 from spegel_gossip.ledger.downloads import REGISTRY
 from spegel_gossip.net.http.server import HttpServer
@@ -183,9 +182,7 @@ async def run(scene: str, port: int) -> None:
             view = cluster.view(min_copies=2 if scene == "thousand" else 1)
             routes = {name: partial(take, name) for name in snapshots(scene, began_at)}
             routes |= {"cluster": view.page_overview, "cluster-images": view.page_images}
-            async with open_status_handler(
-                health=lambda: Health(is_ready=True), snapshots=routes, refusal_of=refuse_nobody
-            ) as handler:
+            async with open_page_handler(health=lambda: Health(is_ready=True), snapshots=routes) as handler:
                 await HttpServer(listen("PORT", Address("127.0.0.1", port)), handler).run()
 
 

@@ -17,7 +17,7 @@ from lab.absent import not_run
 from lab.cluster import Lab, missing_for_lab
 from lab.containerd import OLDEST
 from lab.images import MIB
-from lab.node import STATUS_PORT
+from lab.page import forwarded_page
 from lab.process import wait_until
 
 ZONES = ("zone-a", "zone-a", "zone-a", "zone-b", "zone-b")
@@ -50,9 +50,10 @@ def lab():
 
 @pytest.fixture
 def page(lab):
-    with lab.nodes[-1].namespace.entered(), chromium() as browser:
+    node = lab.nodes[-1]
+    with node.namespace.entered(), forwarded_page(node.directory / "state") as url, chromium() as browser:
         browser.emulate(width=1120)
-        browser.open(f"http://127.0.0.1:{STATUS_PORT}/")
+        browser.open(url)
         yield browser
 
 

@@ -13,7 +13,6 @@ from deploy.variants import CUSTOM, DIGEST, VARIANTS
 from spegel_gossip.cli.settings import load_settings
 from spegel_gossip.cli.untaint import untaint
 from spegel_gossip.config import NodeConfig, default_of
-from spegel_gossip.net.cgroups import MOUNTS
 from spegel_gossip.node.lifecycle import DRAIN_TIMEOUT
 from spegel_gossip.stores.containerd.disk.space import FreeSpaceFloor
 from spegel_gossip.util.node_files import NODE_ROOT
@@ -208,12 +207,10 @@ def test_on_gke_the_mirror_and_its_cleanup_each_get_a_quota(render: Render, argu
     assert [quota.get("annotations", {}).get("helm.sh/hook") for quota in quotas] == hooks
 
 
-def test_the_mirror_finds_the_nodes_cgroups_and_cannot_change_them(objects: Objects) -> None:
+def test_the_mirror_can_tell_that_it_runs_in_a_pod(objects: Objects) -> None:
     spec = named(objects, "DaemonSet")["spec"]["template"]["spec"]
-    (mount,) = (one for one in spec["containers"][0]["volumeMounts"] if one["mountPath"] == str(MOUNTS[0]))
-    (volume,) = (one for one in spec["volumes"] if one["name"] == mount["name"])
 
-    assert (volume["hostPath"]["path"], mount["readOnly"]) == ("/sys/fs/cgroup", True)
+    assert any(one["mountPath"].startswith(f"{NODE_ROOT}/") for one in spec["containers"][0]["volumeMounts"])
 
 
 def test_on_the_host_network_probes_get_the_nodes_resolver(objects: Objects) -> None:

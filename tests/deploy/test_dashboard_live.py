@@ -18,6 +18,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from deploy.grafana import Grafana
 from deploy.prometheus import running_prometheus
+from lab.page import read_page
 from lab.process import wait_until
 from lab.urls import read_url
 from spegel_gossip.cli.demo.cluster import Cluster
@@ -129,7 +130,7 @@ def resolves(node, image):
 
 
 def overview(node):
-    return json.loads(get(node, "/api/cluster.json"))
+    return json.loads(read_page(node.folder, "/api/cluster.json")[1])
 
 
 def counters(nodes):

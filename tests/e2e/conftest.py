@@ -22,7 +22,7 @@ from lab.shipped import ShippedNode
 
 NODES = 3
 
-_WITH_OWN_ENTRIES = {"commands", "faults", "pulls", "swarm"}
+_WITH_OWN_ENTRIES = {"commands", "faults", "logins", "pulls", "swarm"}
 """The directories whose tests leave hosts.toml alone, so that the mirrors can maintain their entries."""
 
 
@@ -112,7 +112,10 @@ def shared_lab(containerd_version: str, request: pytest.FixtureRequest) -> Itera
         if not any(getattr(request.module, name, False) for name in ("IS_STOCK", "HAS_DEFAULT_POLICY")):
             for node in lab.nodes:
                 node.last_arguments = ("--resolve-policy=.=fallback",)
-        if request.path.parent.name in _WITH_OWN_ENTRIES:
+        # Under the default policy, only an entry with the key gets private images.
+        if request.path.parent.name in _WITH_OWN_ENTRIES or getattr(
+            request.module, "HAS_DEFAULT_POLICY", False
+        ):
             lab.write_hosts(lab.nodes, lists_mirror=False)
         yield lab
 

@@ -2,9 +2,9 @@
 
 import json
 
-from kube.policies import PYTHON, ClientPod, push
+from kube.policies import ClientPod, push
 from lab.node import MIRROR_PORT, STATUS_PORT
-from lab.process import BASE_PYTHON
+from lab.process import BASE_PYTHON, wait_until
 from lab.registry import HOST
 
 FETCH = """
@@ -16,29 +16,26 @@ print(json.dumps([response.status, response.read().decode("latin-1")]))
 """
 
 
-def test_only_root_on_the_node_and_the_mirrors_container_get_images_and_their_names(cluster, release):
+def test_a_pod_is_a_guest_and_no_client_gets_names_from_the_status_port(cluster, release):
     node, holder, _ = cluster.nodes
     image, reference = push(cluster, 1000)
     holder.pull(reference)
     release.wait_holder(node, reference, holder.name)
     repository = reference.removeprefix(f"{HOST}/").removesuffix(":v1")
-    closed = [
-        ("127.0.0.1", str(MIRROR_PORT), f"/v2/{repository}/manifests/v1?ns={HOST}"),
-        ("127.0.0.1", str(MIRROR_PORT), f"/v2/{repository}/blobs/{image.blobs[-1].digest}?ns={HOST}"),
-        ("127.0.0.1", str(STATUS_PORT), "/api/cluster-images.json"),
-        (node.address, str(STATUS_PORT), "/api/cluster-images.json"),
-    ]
+    layer = f"blobs/{image.blobs[-1].digest}?ns={HOST}"
+    public = "127.0.0.1", str(MIRROR_PORT), f"/v2/{repository}/{layer}"
     pod = ClientPod(cluster, "tenant", has_host_network=True)
     as_nobody = ("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups")
 
-    for target in closed:
-        assert json.loads(node.machine.run(BASE_PYTHON, "-c", FETCH, *target))[0] == 200
-        assert json.loads(release.execute(node, PYTHON, "-c", FETCH, *target))[0] == 200
-        status, body = json.loads(pod.run(FETCH, *target))
-        assert (status, "comes from a pod:" in body) == (403, True)
-        status, body = json.loads(node.machine.run(*as_nobody, BASE_PYTHON, "-c", FETCH, *target))
-        assert (status, "comes from a user other than root:" in body) == (403, True)
-    assert json.loads(pod.run(FETCH, holder.address, str(STATUS_PORT), "/api/status.json"))[0] == 403
+    wait_until(lambda: json.loads(pod.run(FETCH, *public))[0] == 200, what="a guest to get a public layer")
+    status, body = json.loads(pod.run(FETCH, "127.0.0.1", str(MIRROR_PORT), f"/v2/unknown/app/{layer}"))
+    assert (status, "gets only public images" in body) == (404, True)
+    status, body = json.loads(node.machine.run(*as_nobody, BASE_PYTHON, "-c", FETCH, *public))
+    assert (status, "comes from a user other than root:" in body) == (403, True)
+    for address in ("127.0.0.1", node.address, holder.address):
+        page = address, str(STATUS_PORT), "/api/cluster-images.json"
+        assert json.loads(pod.run(FETCH, *page))[0] == 403
+        assert json.loads(node.machine.run(BASE_PYTHON, "-c", FETCH, *page))[0] == 403
     assert json.loads(pod.run(FETCH, holder.address, str(STATUS_PORT), "/metrics"))[0] == 200
     assert {one["level"] for one in release.status(node)["findings"] if one["check"] == "access"} <= {"ok"}
     cluster.kubectl("delete", "namespace", "tenant")

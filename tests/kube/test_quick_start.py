@@ -51,7 +51,7 @@ def test_doctor_checks_every_node(cluster, release):
     )
 
 
-def test_port_forwarding_opens_the_status_page(cluster, release, request):
+def test_port_forwarding_gives_the_metrics_but_not_the_status_page(cluster, release, request):
     log = cluster.directory / "port-forward.log"
     forward = Process(cluster.shell_argv(f"exec {command('docs/monitoring.md', 'port-forward')}"), log=log)
     request.addfinalizer(forward.stop)
@@ -59,8 +59,8 @@ def test_port_forwarding_opens_the_status_page(cluster, release, request):
 
     status, page = cluster.workstation.get("127.0.0.1", STATUS_PORT, "/")
 
-    assert status == 200
-    assert b"<html" in page
+    assert (status, b"dashboard" in page) == (403, True)
+    assert cluster.workstation.get("127.0.0.1", STATUS_PORT, "/metrics")[0] == 200
 
 
 @pytest.mark.matrix

@@ -18,7 +18,7 @@ from dataclasses import replace
 from kubelab.archives import write_archive
 from lab import images
 from lab.kubelet import back_off, enable_cri, pull, remove
-from lab.node import STATUS_PORT
+from lab.page import read_page
 from lab.platforms import CERTS, DISCARDS
 from lab.process import run, wait_until
 from spegel_gossip.oci.descriptor import Descriptor
@@ -194,7 +194,7 @@ class Day:
         self._leave_corrupt_download()
 
     def _lists(self, name):
-        _, body = self.mirrored.namespace.get(self.mirrored.address, STATUS_PORT, "/api/cluster-images.json")
+        _, body = read_page(self.mirrored.path("/var/lib/spegel-gossip"), "/api/cluster-images.json")
         return name.encode() in body
 
     def _leave_corrupt_download(self):

@@ -17,7 +17,7 @@ from twin.day import Day
 PAGE = Path(__file__).parents[2] / "docs/before-production.md"
 
 _MANIFEST, _BLOB = "/v2/REPOSITORY/manifests/(TAG|DIGEST)", "/v2/REPOSITORY/blobs/DIGEST"
-_STATE_FILE = r"(\w+\.json(\.\d+\.tmp)?|admin\.sock)"
+_STATE_FILE = r"(\w+\.json(\.\d+\.tmp)?|(admin|page)\.sock)"
 _KEEP_LABEL = "containerd.io/gc.ref.content.spegel-gossip."
 
 ROWS = {
@@ -77,7 +77,7 @@ ROWS = {
 OWN_WORK = "|".join(
     [
         r"contacts /run/containerd/containerd\.sock",  # The proxy records the calls.
-        r"contacts [\da-f]{5}",  # the mirror's own abstract socket, behind the status port
+        r"contacts [\da-f]{5}",  # the mirror's own abstract socket, behind the status page
         r"binds 127\.0\.0\.1:0|contacts 127\.0\.0\.1:[3-6]\d{4}",  # a connection to itself tests the kernel
         r"runs \S+/bin/python[\d.]*",  # its watchdog
         "runs /sbin/ldconfig",  # trio looks for a library

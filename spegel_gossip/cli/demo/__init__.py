@@ -7,6 +7,7 @@ runs against them, and each step is checked against the registry's metrics, the 
     run       setup, cleanup and the summary table
     scenario  the steps and their checks
     cluster   the node processes and their addresses
+    page      forwards a node's status page to a browser
     image     generates and verifies the test image
     state     the state to display, from pull progress and from polling the nodes
     view      renders that state

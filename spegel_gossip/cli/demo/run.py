@@ -20,6 +20,7 @@ from rich.table import Table
 from rich.text import Text
 
 from spegel_gossip.cli.demo.cluster import REGISTRY_LABEL, Cluster, DemoError
+from spegel_gossip.cli.demo.page import forward_page
 from spegel_gossip.cli.demo.scenario import REPOSITORY, TAG, CheckError, Scenario, StepRunner
 from spegel_gossip.cli.demo.state import DemoState, megabytes, poll_nodes
 from spegel_gossip.cli.demo.view import (
@@ -95,11 +96,22 @@ async def _run_scenario(
 
 
 async def _run_until_interrupted(console: Console, cluster: Cluster) -> None:
+    node = cluster.running_nodes()[0]
+    host = node.addresses.status.host
+    with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
+        async with trio.open_nursery() as nursery:
+            port = await nursery.start(forward_page, host, node.folder / "page.sock")
+            _print_things_to_try(console, cluster, f"http://{host}:{port}/")
+            await anext(signals)
+            nursery.cancel_scope.cancel()
+
+
+def _print_things_to_try(console: Console, cluster: Cluster, page: str) -> None:
     node, *_, last = cluster.running_nodes()
     image = f"{cluster.registry.addresses.registry}/{REPOSITORY}:{TAG}"
     console.print(
         f"""
-The cluster is up until Ctrl-C, without its registry. Its page: http://{node.addresses.status}/
+The cluster is up until Ctrl-C, without its registry. Its page: {page}
 
 Things to try, in another terminal:
 
@@ -114,8 +126,6 @@ Every node has its log and its layout there; Ctrl-C here removes it all.""",
         soft_wrap=True,
         markup=False,
     )
-    with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
-        await anext(signals)
 
 
 def _summary_table(demo: DemoState) -> Table:

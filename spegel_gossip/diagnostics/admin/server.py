@@ -1,6 +1,7 @@
 """The admin API for the CLI: HTTP/1.1 on a Unix socket.
 
-The API has no authentication. It uses a Unix socket so that file permissions restrict access.
+The API has no authentication. It uses a Unix socket so that file permissions restrict access. The status
+page has a second such socket, which takes no commands.
 """
 
 from __future__ import annotations
@@ -17,18 +18,21 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
+import structlog
 import trio
 from prometheus_client import Counter
 
-from spegel_gossip.diagnostics.admin.client import has_listener
+from spegel_gossip.diagnostics.admin.client import has_listener, page_socket_path
 from spegel_gossip.diagnostics.admin.shapes import LogShape
 from spegel_gossip.errors import ConfigError, SpegelGossipError
-from spegel_gossip.net.http.connection import Exchange
+from spegel_gossip.net.http.connection import Exchange, Handler
 from spegel_gossip.net.http.head import Request
 from spegel_gossip.net.http.limits import Limits
 from spegel_gossip.net.http.server import HttpServer
 from spegel_gossip.util.resources import missing_resource, run_in_thread
 from spegel_gossip.util.wakeups import sleep_until_beat
+
+log = structlog.get_logger(__name__)
 
 REQUESTS = Counter(
     "spegel_gossip_admin_requests",
@@ -74,23 +78,30 @@ class AdminServer:
         self._path = path
         self._routes = {"GET": snapshots, "POST": commands}
 
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve until cancelled, then remove the socket file. Return if another program removes it.
+    async def run(
+        self, page: Handler | None = None, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+    ) -> None:
+        """Serve until cancelled, then remove the socket files. Return if another program removes one.
 
         Raises:
-            ConfigError: the socket cannot be created; raised before the task reports that it started.
+            ConfigError: the admin socket cannot be created; raised before the task reports that it started.
         """
         listener = await run_in_thread(listen_at, self._path)
+        paths = [self._path]
         try:
             async with trio.open_nursery() as nursery:
                 await nursery.start(HttpServer(listener, self._serve, LIMITS).run)
+                if page is not None and (second := await run_in_thread(_listen_for_page, self._path)):
+                    paths.append(page_socket_path(self._path))
+                    await nursery.start(HttpServer(second, page).run)
                 task_status.started()
-                while await run_in_thread(os.path.lexists, self._path, abandon_on_cancel=True):
+                while await run_in_thread(lambda: all(map(os.path.lexists, paths)), abandon_on_cancel=True):
                     await sleep_until_beat(SOCKET_CHECK_INTERVAL)
                 nursery.cancel_scope.cancel()
         finally:
             with trio.move_on_after(UNLINK_TIMEOUT, shield=True):
-                await run_in_thread(partial(self._path.unlink, missing_ok=True), abandon_on_cancel=True)
+                for path in reversed(paths):
+                    await run_in_thread(partial(path.unlink, missing_ok=True), abandon_on_cancel=True)
 
     async def _serve(self, exchange: Exchange) -> None:
         response: _Response = 504, _error("the request timed out; see the node's log"), {}
@@ -161,6 +172,14 @@ def listen_at(path: Path) -> socket.socket:
             "give a path in a directory that this user may write to"
         ) from exc
     return listener
+
+
+def _listen_for_page(admin_socket: Path) -> socket.socket | None:
+    try:
+        return listen_at(page_socket_path(admin_socket))
+    except ConfigError as exc:
+        log.warning("cannot serve the status page", problem=str(exc))
+        return None
 
 
 def _remove_stale_socket(path: Path) -> None:

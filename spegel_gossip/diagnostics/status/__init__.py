@@ -1,6 +1,6 @@
-"""The status port.
+"""The status port, and the Unix socket of the status page.
 
-server   routes its requests
+server   routes their requests
 app      the status page and its JSON API
 metrics  `/metrics`
 """

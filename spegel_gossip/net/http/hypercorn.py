@@ -1,14 +1,17 @@
 """Forwards requests that are not performance-critical to a Quart application.
 
 The application runs in a Hypercorn server on an internal Unix socket. `HttpServer` enforces the connection
-limit and forwards only complete requests, so idle clients cannot tie up Hypercorn.
+limit and forwards only complete requests, so idle clients cannot tie up Hypercorn. Every process in the
+network namespace can connect to that socket, so the application serves only requests with the proxy's secret.
 """
 
 from __future__ import annotations
 
+import secrets
 import socket
 from collections.abc import Callable
 from functools import partial
+from typing import Any, Final, cast
 
 import httptools
 import trio
@@ -18,6 +21,8 @@ from hypercorn.typing import ASGIFramework
 
 from spegel_gossip.net.http.connection import Exchange
 from spegel_gossip.net.http.head import render_request
+
+_SECRET_HEADER: Final = "proxy-secret"  # noqa: S105 - a name
 
 
 class HypercornProxy:
@@ -29,11 +34,12 @@ class HypercornProxy:
         self._nursery = nursery
         self._starting = trio.Lock()
         self._address = b""
+        self._secret = secrets.token_hex(16)
 
     async def _connect(self) -> trio.SocketStream:
         async with self._starting:
             if not self._address:
-                self._address = await self._nursery.start(_serve, self._create_app())
+                self._address = await self._nursery.start(_serve, _guarded(self._create_app(), self._secret))
         return await trio.open_unix_socket(self._address)
 
     async def __call__(self, exchange: Exchange) -> None:
@@ -43,7 +49,7 @@ class HypercornProxy:
         body.
         """
         request = exchange.request
-        fields = {"Host": "", "Accept": request.headers.get("accept", "")}
+        fields = {"Host": "", "Accept": request.headers.get("accept", ""), _SECRET_HEADER: self._secret}
         raw_request = render_request(request.method, request.target, fields)
         response = _ResponseEnd(has_body=request.method != "HEAD")
         parser = httptools.HttpResponseParser(response)
@@ -58,6 +64,18 @@ class HypercornProxy:
                     await exchange.forward(piece, is_end=response.is_complete)
         if waiting.cancelled_caught:
             raise trio.BrokenResourceError("the client disconnected")
+
+
+def _guarded(app: ASGIFramework, secret: str) -> ASGIFramework:
+    async def call(scope: Any, receive: Any, send: Any) -> None:  # noqa: ANN401 - ASGI
+        offered = dict(scope.get("headers", ())).get(_SECRET_HEADER.encode(), b"")
+        if scope["type"] == "lifespan" or secrets.compare_digest(offered, secret.encode()):
+            await app(scope, receive, send)
+        elif scope["type"] == "http":
+            await send({"type": "http.response.start", "status": 403, "headers": []})
+            await send({"type": "http.response.body"})
+
+    return cast("ASGIFramework", call)
 
 
 async def _serve(app: ASGIFramework, *, task_status: trio.TaskStatus[bytes]) -> None:

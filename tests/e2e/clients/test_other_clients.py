@@ -10,7 +10,6 @@ import pytest
 
 from lab import images, kubelet
 from lab.absent import not_run
-from lab.cgroups import Cgroup
 from lab.containerd import ANY, TOOLS
 from lab.node import MIRROR_PORT
 from lab.process import CommandError, run, wait_until
@@ -110,9 +109,9 @@ def test_a_public_image_comes_from_the_cluster_also_in_an_outage(scene):
 
 def test_a_client_that_the_mirror_refuses_pulls_from_the_registry(scene, request):
     name, image = scene.hold()
-    pod = Cgroup(f"kubepods-{scene.node.namespace.name}", in_version_1=False)
-    request.addfinalizer(pod.delete)
-    scene.argv = lambda *command: pod.argv(*scene.node.namespace.argv(*command))
+    rule = ["POSTROUTING", "-j", "MASQUERADE"]  # The kernel then cannot find the client's socket.
+    scene.node.namespace.run("iptables", "-t", "nat", "-A", *rule)
+    request.addfinalizer(lambda: scene.node.namespace.run("iptables", "-t", "nat", "-D", *rule))
 
     assert scene.pull(name) == image_id(image)
     assert scene.registry.blob_bytes(image) >= sum(blob.size for blob in image.blobs)

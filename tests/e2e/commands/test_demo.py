@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from lab.process import Process, wait_until
+from lab.urls import read_url
 
 DEMO = [sys.executable, "-c", "from spegel_gossip.cli.main import main; main()", "demo"]
 SMALL = ["--nodes", "3", "--size", "12"]
@@ -169,6 +170,9 @@ def test_a_demo_that_is_kept_running_can_be_queried_until_ctrl_c(folder: Path) -
         timeout=WAIT_TIMEOUT,
         check=True,
     )
+    (url,) = re.findall(r"Its page: (\S+)", demo.log.read_text())
+    assert read_url(url).endswith(b"</html>\n")
+    assert b"demo/app" in read_url(f"{url}api/images.json")
     demo.signal(signal.SIGINT)
 
     assert asked.stdout.count("alive") == 3

@@ -16,6 +16,7 @@ import pytest
 from lab import images
 from lab.layout_node import HOST, LayoutNode
 from lab.node import PROGRAM
+from lab.page import read_page
 from lab.process import wait_until
 
 SIZE = 64 << 20
@@ -78,7 +79,7 @@ def test_a_stopping_node_finishes_active_transfers_and_accepts_no_new_ones(
         make_layout(mirror.layout, b"something else")
         start(mirror, stack, "--no-write-hosts", seed=holder)
         wait_until(
-            lambda: b'"holder"' in mirror.get(mirror.status, f"/api/holders.json?key=team/app@{digest}")[1],
+            lambda: b'"holder"' in read_page(mirror.state, f"/api/holders.json?key=team/app@{digest}")[1],
             what="the holder to be known",
             logs=[holder.log, mirror.log],
         )

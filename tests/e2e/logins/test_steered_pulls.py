@@ -91,17 +91,19 @@ def test_neither_urls_nor_a_redirect_gets_another_teams_layer(lab, front, user_a
     assert lab.registry.blob_bytes(scene.private) == 0
 
 
-@pytest.mark.matrix
-@pytest.mark.parametrize("way", ["urls", "redirect"])
-def test_an_entry_without_the_cookie_leaves_both_ways_open_and_doctor_says_so(lab, front, way):
+@pytest.mark.parametrize("policy", ["public", pytest.param("fallback", marks=pytest.mark.matrix)])
+def test_an_entry_without_the_cookie_as_on_bottlerocket_gives_a_private_layer_only_by_a_policy(
+    lab, front, policy
+):
     folder = lab.nodes[1].hosts / HOST
     folder.mkdir(exist_ok=True)
     (folder / "hosts.toml").write_text(f'server = ""\n[host."{MIRROR}"]\n')
     try:
-        lab.start_nodes()
+        lab.start_nodes(f"--resolve-policy=.={policy}")
         scene = Scene(lab, front)
 
-        assert scene.steer(way, scene.by_ns)
+        ways = ["redirect"] if policy == "fallback" else ["urls", "redirect"]
+        assert [scene.steer(way, scene.by_ns) for way in ways] == [policy == "fallback"] * len(ways)
         assert f"entry for {HOST} has no cookie" in scene.node.cli("doctor")
     finally:
         (folder / "hosts.toml").write_text('server = ""\n')

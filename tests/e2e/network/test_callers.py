@@ -1,161 +1,199 @@
-"""Who gets images and their names from a mirror in the host network. A cgroup stands for a pod."""
+"""Who gets images and their names from a mirror in the host network.
+
+The mirror sees no difference between root on the node, root in a `hostNetwork` pod with or without cgroup v2,
+and a connection that root relays. So `curl` as root stands for all of them.
+"""
 
 import json
+from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 
 import pytest
 
 from lab import images, kubelet
-from lab.cgroups import Cgroup
 from lab.containerd import BOTH
 from lab.node import MIRROR_PORT, PROGRAM, STATUS_PORT
-from lab.process import CommandError, run
+from lab.page import read_page
+from lab.process import run, wait_until
 from lab.registry import HOST
+from lab.tokens import LOGIN
 
 CONTAINERD_VERSIONS = BOTH
 DIFFERS_BY_VERSION = True
 IS_STOCK = True
 NODES = 2
 
+MIRROR = f"127.0.0.1:{MIRROR_PORT}"
 AS_NOBODY = ("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", "--")
+COOKIE = ("--cookie", "spegel-gossip=1")
+POSES = [(), ("--user-agent", "containerd/v2.4.4", *COOKIE), ("--user-agent", "podman/5.0"), COOKIE]
 OPEN_PATHS = ("/metrics", "/readyz", "/livez")
-CLOSED_PATHS = (
-    "/",
-    "/api/live",
-    "/api/cluster-images.json",
-    "/api/status.json",
-    "/metrics/../api/images.json",
-)
+CLOSED_PATHS = ("/", "/api/live", "/api/cluster-images.json", "/metrics/../api/images.json")
 seeds = count(16_800)
 
 
 @pytest.fixture
-def cgroup(lab):
-    """Return a function that creates a cgroup v2."""
-    yield lambda name: Cgroup(f"{lab.network.prefix}/{name}", in_version_1=False)
-    lab.nodes[-1].containerd.kill()  # A test may have moved it.
-    Cgroup(lab.network.prefix, in_version_1=False).delete()
-    kubelet.enable_cri(lab.nodes[-1:])
+def lab(lab):
+    lab.registry.start(is_private=True)
+    return lab
 
 
-def curl(namespace, url, *options, user=(), cgroup=None):
+def curl(node, url, *options, user=()):
     """Return the status and body that a program gets."""
-    command = (
-        "curl",
-        "-sg",
-        "--path-as-is",
-        "--max-time",
-        "20",
-        "--write-out",
-        "\n%{http_code}",
-        *options,
-        url,
-    )
-    argv = namespace.argv(*user, *command)
-    body, _, status = run(*(cgroup.argv(*argv) if cgroup else argv)).rpartition("\n")
+    command = ("curl", "-sgk", "--path-as-is", "--max-time", "20", "--write-out", "\n%{http_code}")
+    body, _, status = run(*node.namespace.argv(*user, *command, *options, url)).rpartition("\n")
     return int(status), body
 
 
-def hold_image(lab):
-    """Have the first node pull a new image. Return its name, and the paths of its manifest and its layer."""
+def status_of(node, url, *options, **caller):
+    return curl(node, url, "--output", "/dev/null", *options, **caller)[0]
+
+
+def push(lab, project):
+    """Return a new image, its name, and the paths of its tag, its manifest and its layer."""
+    image = images.image(seed := next(seeds), [1_000_000])
+    name = lab.registry.push(image, f"{project}/app{seed}", "v1")
+    parts = ("manifests/v1", f"manifests/{image.root.digest}", f"blobs/{image.blobs[-1].digest}")
+    return image, name, [f"/v2/{project}/app{seed}/{part}?ns={HOST}" for part in parts]
+
+
+def hold(lab, project):
+    """Have the first node pull a new image."""
     holder, reader = lab.nodes
-    image = images.image(seed := next(seeds), [100_000])
-    name = lab.registry.push(image, f"team/app{seed}", "v1")
-    assert kubelet.pull(holder, name).error == ""
+    image, name, paths = push(lab, project)
+    assert kubelet.pull(holder, name, LOGIN).error == ""
     for key in (name, *image.digests):
         reader.wait_holders(key, holder.name)
     lab.registry.forget()
-    parts = ("manifests/v1", f"blobs/{image.blobs[-1].digest}")
-    return image, name, [f"/v2/team/app{seed}/{part}?ns={HOST}" for part in parts]
+    return image, name, paths
 
 
-def move(pid, cgroup):
-    (cgroup.unified / "cgroup.procs").write_text(str(pid))
+def copies_for_a_herd(lab, project):
+    image, name, _ = push(lab, project)
+    for node in lab.nodes:
+        node.wait_settled()
+    with ThreadPoolExecutor() as pool:
+        assert [*pool.map(lambda node: kubelet.pull(node, name, LOGIN).error, lab.nodes)] == ["", ""]
+    return round(lab.registry.blob_bytes(image) / sum(blob.size for blob in image.blobs))
 
 
-@pytest.mark.parametrize("host", ["127.0.0.1", pytest.param("[::1]", marks=pytest.mark.matrix)])
-def test_a_user_and_a_pod_are_told_why_they_get_no_image_and_root_gets_it(lab, cgroup, host):
-    lab.start_nodes("--no-write-hosts", f"--registry-listen={host}:{MIRROR_PORT}")
-    _, _, paths = hold_image(lab)
-    service, pod = cgroup("system.slice/backup.service"), cgroup("kubepods/pod1/app")
-    refused = {"a user other than root": {"user": AS_NOBODY}, "a pod": {"cgroup": pod}}
+@pytest.mark.parametrize("policy", ["public", pytest.param("cluster", marks=pytest.mark.matrix)])
+def test_root_without_the_key_gets_only_public_images_and_learns_no_private_name(lab, policy):
+    lab.start_nodes(f"--resolve-policy=.={policy}")
+    _, _, public = hold(lab, "public")
+    image, name, private = hold(lab, "team")
+    _, _, unknown = push(lab, "team")
+    # A public repository's name opens no other repository's layer.
+    borrowed = f"{public[0].partition('/manifests/')[0]}/blobs/{image.blobs[-1].digest}?ns={HOST}"
 
     for node in lab.nodes:
-        for url in (f"http://{host}:{MIRROR_PORT}{path}" for path in paths):
-            assert curl(node.namespace, url, "--output", "/dev/null", cgroup=service)[0] == 200
-            for words, caller in refused.items():
-                for agent in ("curl/8", "containerd/v2.4.3"):
-                    status, body = curl(node.namespace, url, "--user-agent", agent, **caller)
-                    (error,) = json.loads(body)["errors"]
-                    assert (status, error["code"]) == (403, "DENIED")
-                    assert f"comes from {words}:" in error["message"]
-                    head = curl(node.namespace, url, "--user-agent", agent, "--head", **caller)[1]
-                    assert "sha256:" not in head
-        assert curl(node.namespace, f"http://{host}:{MIRROR_PORT}/livez", user=AS_NOBODY)[0] == 200
+        assert [status_of(node, f"http://{MIRROR}{path}") for path in public] == [200] * 3
+        assert [node.mirror(path)[0] for path in private] == [200] * 3
+        for pose in POSES:
+            for scheme in ("http", "https"):
+                assert status_of(node, f"{scheme}://{MIRROR}{borrowed}", *pose) != 200
+                for path, other in zip(private, unknown, strict=True):
+                    response = curl(node, f"{scheme}://{MIRROR}{path}", *pose)
+                    assert (response[0], response) == (404, curl(node, f"{scheme}://{MIRROR}{other}", *pose))
+        status, body = curl(node, f"http://{MIRROR}{public[0]}", user=AS_NOBODY)
+        assert (status, json.loads(body)["errors"][0]["code"]) == (403, "DENIED")
+        assert status_of(node, f"http://{MIRROR}/livez", user=AS_NOBODY) == 200
+
+    assert kubelet.pull(lab.nodes[1], name, LOGIN).error == ""
+    assert lab.registry.blob_bytes(image) == 0
+    assert copies_for_a_herd(lab, "team") == 1
 
 
-def test_the_status_port_gives_others_only_metrics_and_probes(lab, cgroup):
+def test_a_private_image_under_a_public_repositorys_name_stays_private(lab):
+    holder, reader = lab.nodes
+    lab.start_nodes()
+    _, public, (path, *_) = hold(lab, "public")
+    _, private, _ = hold(lab, "team")
+    holder.containerd.ctr("images", "tag", private, public.replace(":v1", ":own"))
+    path = path.replace("/v1?", "/own?")
+    wait_until(lambda: reader.mirror(path)[0] == 200, what="the new tag", logs=[reader.log])
+
+    assert [status_of(node, f"http://{MIRROR}{path}") for node in lab.nodes] == [404, 404]
+
+
+def test_masquerading_refuses_every_client_but_containerd(lab, request):
+    _, reader = lab.nodes
+    lab.start_nodes()
+    image, name, paths = hold(lab, "team")
+    reader.namespace.run("iptables", "-t", "nat", "-A", "POSTROUTING", "-j", "MASQUERADE")
+    request.addfinalizer(lambda: reader.namespace.run("iptables", "-t", "nat", "-F"))
+    rule = ("INPUT", "-i", "lo", "-j", "ACCEPT")
+    reader.namespace.run("iptables", "-I", *rule)
+    request.addfinalizer(lambda: reader.namespace.run("iptables", "-D", *rule))
+
+    for user in (AS_NOBODY, ()):
+        assert [status_of(reader, f"http://{MIRROR}{path}", user=user) for path in paths] == [403] * 3
+    assert kubelet.pull(reader, name, LOGIN).error == ""
+    assert lab.registry.blob_bytes(image) == 0
+
+
+def test_the_status_port_gives_every_client_only_metrics_and_probes(lab, request):
     node, other = lab.nodes
     lab.start_nodes(f"--status-listen=0.0.0.0:{STATUS_PORT}")
-    node.namespace.run("iptables", "-I", "INPUT", "-s", other.address, "-j", "ACCEPT")
-    _, name, _ = hold_image(lab)
-    url = f"http://{node.address}:{STATUS_PORT}"
-    refused = [
-        ("another machine", other.namespace, {}),
-        ("a user other than root", node.namespace, {"user": AS_NOBODY}),
-        ("a pod", node.namespace, {"cgroup": cgroup("kubepods/pod1/app")}),
-    ]
+    rule = ("INPUT", "-s", other.address, "-j", "ACCEPT")
+    node.namespace.run("iptables", "-I", *rule)
+    request.addfinalizer(lambda: node.namespace.run("iptables", "-D", *rule))
+    _, name, _ = hold(lab, "team")
+    url, state = f"http://{node.address}:{STATUS_PORT}", node.directory / "state"
 
-    status, body = curl(node.namespace, f"{url}/api/images.json")
-    assert (status, name.removesuffix(":v1") in body) == (200, True)
-    for words, namespace, caller in refused:
+    assert name.removesuffix(":v1").encode() in read_page(state, "/api/images.json")[1]
+    assert (read_page(state, "/keyring")[0], (state / "page.sock").stat().st_mode & 0o077) == (404, 0)
+    for client, user in ((other, ()), (node, AS_NOBODY), (node, ())):
         for path in OPEN_PATHS:
-            status, body = curl(namespace, url + path, **caller)
+            status, body = curl(client, url + path, user=user)
             assert (status, "team/app" in body, "sha256:" in body) == (200, False, False)
-        for path in CLOSED_PATHS:
-            status, body = curl(namespace, url + path, **caller)
-            assert (status, f"comes from {words}" in body) == (403, True)
-    node.namespace.run("iptables", "-D", "INPUT", "-s", other.address, "-j", "ACCEPT")
+        assert {status_of(client, url + path, user=user) for path in CLOSED_PATHS} == {403}
 
 
-@pytest.mark.parametrize(
-    "path", ["system.slice/containerd.service", "kubepods/pod1/node"], ids=["a service", "a node in a pod"]
-)
-def test_containerds_first_pull_comes_from_a_peer_in_any_cgroup(lab, cgroup, path):
+@pytest.fixture
+def keyless(lab):
+    """Entries that an operator has written, as on GKE."""
+    entry = f'server = ""\n[host."http://{MIRROR}"]\nheader = {{Cookie = "spegel-gossip=1"}}\n'
+    for node in lab.nodes:
+        (node.hosts / HOST).mkdir(exist_ok=True)
+        (node.hosts / HOST / "hosts.toml").write_text(entry)
+    yield lab
+    lab.end_nodes()
+    for node in lab.nodes:
+        (node.hosts / HOST / "hosts.toml").write_text('server = ""\n')
+
+
+@pytest.mark.parametrize("policy", ["public", pytest.param("login", marks=pytest.mark.matrix)])
+def test_an_entry_without_the_key_shares_and_covers_only_public_images_and_says_so(keyless, policy):
+    lab, reader = keyless, keyless.nodes[1]
+    lab.start_nodes(f"--resolve-policy=.={policy}")
+    assert (copies_for_a_herd(lab, "public"), copies_for_a_herd(lab, "team")) == (1, 2)
+    _, public, _ = hold(lab, "public")
+    _, private, _ = hold(lab, "team")
+    reader.wait_covered(public)
+
+    assert "no key" not in reader.cli("explain", public)
+    assert "has no key" in reader.cli("explain", private)
+    assert "no key, so private images come from the registry" in " ".join(reader.doctor()[1].split())
+    lab.registry.stop()
+    assert kubelet.pull(reader, public).error == ""
+    assert kubelet.pull(reader, private, LOGIN).image_id is None
+
+
+@pytest.mark.matrix
+def test_an_entry_without_the_key_shares_private_images_under_fallback(keyless):
+    keyless.start_nodes("--resolve-policy=.=fallback")
+
+    assert copies_for_a_herd(keyless, "team") == 1
+
+
+@pytest.mark.matrix
+def test_the_pull_command_takes_a_public_image_from_the_mirror(lab, tmp_path):
     _, reader = lab.nodes
-    move(reader.containerd.process.pid, cgroup(path))
     lab.start_nodes()
-    image, name, paths = hold_image(lab)
+    image, name, _ = hold(lab, "public")
+    pull = (str(PROGRAM), "pull", name, f"--mirror=http://{MIRROR}")
 
-    assert kubelet.pull(reader, name).error == ""
+    run(*reader.namespace.argv("env", f"--chdir={tmp_path}", *pull))
 
     assert lab.registry.blob_bytes(image) == 0
-    url = f"http://127.0.0.1:{MIRROR_PORT}{paths[-1]}"
-    assert curl(reader.namespace, url, cgroup=cgroup("kubepods/pod1/node/kubepods/pod2"))[0] == 403
-
-
-def test_a_runtime_in_a_pod_pulls_from_the_registry_and_reports_the_registrys_errors(lab, cgroup):
-    _, reader = lab.nodes
-    lab.start_nodes()
-    image, name, _ = hold_image(lab)
-    ctr = (str(lab.build.ctr), "--address", str(reader.containerd.socket), "--namespace", "tenant")
-    pull = (*ctr, "images", "pull", *lab.build.locally, "--hosts-dir", str(reader.hosts))
-    argv = cgroup("kubepods/pod1/app").argv(*reader.namespace.argv(*pull))
-
-    run(*argv, name)
-    with pytest.raises(CommandError) as failure:
-        run(*argv, f"{name}-missing")
-
-    assert lab.registry.blob_bytes(image) == sum(blob.size for blob in image.blobs)
-    assert failure.value.output.rstrip().endswith(f"{name}-missing: not found")
-
-
-def test_a_refused_pull_command_falls_back_to_the_registry(lab, cgroup, tmp_path):
-    _, reader = lab.nodes
-    lab.start_nodes()
-    image, name, _ = hold_image(lab)
-    pull = (str(PROGRAM), "pull", name, f"--mirror=http://127.0.0.1:{MIRROR_PORT}")
-
-    run(*cgroup("kubepods/pod1/app").argv(*reader.namespace.argv("env", f"--chdir={tmp_path}", *pull)))
-
-    assert lab.registry.blob_bytes(image) == sum(blob.size for blob in image.blobs)

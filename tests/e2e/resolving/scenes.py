@@ -121,7 +121,8 @@ class Bench(Scene):
     def route(self, *urls, settings=""):
         """Write hosts.toml on all nodes. The last URL is the server."""
         for node in self.lab.nodes:
-            mirror = [] if node is self.control else [f'[host."http://127.0.0.1:{MIRROR_PORT}"]\n']
+            lists_mirror = node is not self.control and not node.writes_hosts
+            mirror = [f'[host."http://127.0.0.1:{MIRROR_PORT}"]\n'] if lists_mirror else []
             hosts = [f'[host."{url}"]\n{settings}\n' for url in urls[:-1]]
             # containerd 1.6 ignores a file that has no host table.
             text = "".join([f'server = "{urls[-1]}"\n{settings}\n[host]\n', *mirror, *hosts])

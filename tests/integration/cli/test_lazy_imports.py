@@ -15,7 +15,7 @@ from spegel_gossip.cli.run import import_node
 import_node()
 
 import trio
-from spegel_gossip.diagnostics.status.server import open_status_handler
+from spegel_gossip.diagnostics.status.server import open_page_handler
 from spegel_gossip.net.http.server import HttpServer
 from spegel_gossip.util.health import Health
 
@@ -24,12 +24,9 @@ def get(address, path):
     connection.request("GET", path)
     assert connection.getresponse().status == 200
 
-async def admit(exchange):
-    return None
-
 async def main():
     listener = socket.create_server(("127.0.0.1", 0))
-    status = open_status_handler(health=lambda: Health(is_ready=True), snapshots={}, refusal_of=admit)
+    status = open_page_handler(health=lambda: Health(is_ready=True), snapshots={})
     async with status as handler:
         async with trio.open_nursery() as nursery:
             await nursery.start(HttpServer(listener, handler).run)

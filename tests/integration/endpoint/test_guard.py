@@ -10,7 +10,7 @@ import trio.testing
 
 from fakes.callers import NODE_SERVICE
 from lab.rights import IPV6_LOOPBACK
-from spegel_gossip.admission.callers import Caller, PodNetwork, SocketOwner
+from spegel_gossip.admission.callers import Caller, PodNetwork
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.host_port import PEER_SOURCE_TTL, HostPortCheck
 from spegel_gossip.endpoint.guard import SOURCE_TEST_INTERVAL, CallerGuard
@@ -25,13 +25,8 @@ POD, NODE, LISTED, STRANGER = "127.0.0.1", "127.0.0.2", "127.0.1.7", "127.0.0.3"
 SECOND_ADDRESS = "127.0.0.4"
 """An address of the node that the pod is not told."""
 
-USER, TENANT, NESTED_CONTAINERD = "127.0.2.1", "127.0.2.2", "127.0.2.3"
-PROCESSES = {
-    POD: (NODE_SERVICE.owner, NODE_SERVICE.cgroup_path),
-    USER: (SocketOwner(1000, 20), "/user.slice"),
-    TENANT: (SocketOwner(0, 30), "/kubepods/pod1/node/kubepods/pod2"),
-    NESTED_CONTAINERD: (SocketOwner(0, 40), "/kubepods/pod1/node"),
-}
+USER, WITH_KEY = "127.0.2.1", "127.0.2.2"
+PROCESSES = {POD: 0, USER: 1000}
 """The clients in the mirror's own network namespace."""
 
 
@@ -72,10 +67,10 @@ class GuardedPod:
         if self.containerd_address:
             await self.serves(self.containerd_address, f"/v2/{image.repository}/manifests/{image.tag}")
 
-    async def identify(self, exchange):
+    def identify(self, exchange):
         address = ip_of(exchange.peer)
-        owner, path = PROCESSES.get(str(address), (None, None))
-        return Caller(address=address, is_local=owner is not None, owner=owner, cgroup_path=path)
+        uid = PROCESSES.get(str(address))
+        return Caller(address=address, is_local=uid is not None, uid=uid, has_key=str(address) == WITH_KEY)
 
     async def ask(self, source, path="/v2/", *, host=MIRROR, method="GET", agent="containerd/v2.4.3"):
         async with await trio.open_tcp_stream(POD, self.port, local_address=source) as stream:
@@ -126,9 +121,8 @@ async def test_another_machine_gets_no_response(pod, path):
     assert await pod.ask(STRANGER, path) == ""
 
 
-@pytest.mark.parametrize("source", [USER, TENANT])
-async def test_a_refused_client_on_the_node_still_gets_the_probes(pod, source):
-    served = [one for one in ("/v2/", "/livez", "/readyz", "/token") if await pod.serves(source, one)]
+async def test_a_refused_client_on_the_node_still_gets_the_probes(pod):
+    served = [one for one in ("/v2/", "/livez", "/readyz", "/token") if await pod.serves(USER, one)]
 
     assert served == ["/livez", "/readyz"]
 
@@ -151,19 +145,14 @@ async def test_a_refusal_says_why_unless_that_would_hide_the_registrys_error(
     assert (int(response.split()[1]), "a user other than root" in response) == (status, has_reason)
 
 
-async def test_a_containerd_in_a_pod_is_served_from_its_first_request_and_no_other_pod_is(pod):
-    pod.containerd_address = NESTED_CONTAINERD
-
-    assert await pod.serves(NESTED_CONTAINERD)
-    assert not await pod.serves(TENANT)
-    assert pod.pulls == 1
+async def test_a_client_with_the_key_is_served_from_any_address_without_a_test_pull(pod):
+    assert await pod.serves(WITH_KEY)
+    assert (pod.pulls, math.isfinite(pod.guard.reached_at)) == (0, True)
 
 
-@pytest.mark.parametrize(
-    ("source", "agent"), [(POD, "containerd/v2.4.3"), (USER, "containerd/v2.4.3"), (TENANT, "curl/8")]
-)
-async def test_a_client_that_is_served_or_cannot_be_containerd_causes_no_test_pull(pod, source, agent):
-    await pod.ask(source, agent=agent)
+@pytest.mark.parametrize("source", [POD, USER])
+async def test_a_local_client_causes_no_test_pull(pod, source):
+    await pod.ask(source)
 
     assert pod.pulls == 0
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from lab import images
 from lab.layout_node import LayoutNode
+from lab.page import read_page
 
 TESTS = Path(__file__).parents[2]
 RELEASED = json.loads((TESTS / "golden" / "running-node.json").read_text())
@@ -49,8 +50,10 @@ class UpgradedNode(LayoutNode):
             return response.status
 
     def json(self, name: str) -> dict:
-        with self.asked(self.status, f"/api/{name}") as response:
-            return json.load(response)
+        return json.loads(self.page(f"/api/{name}")[1])
+
+    def page(self, path: str) -> tuple[int, bytes]:
+        return read_page(self.state, path.format(image=self.image, **DIGESTS))
 
     @contextmanager
     def asked(self, port: int, path: str) -> Iterator[http.client.HTTPResponse]:

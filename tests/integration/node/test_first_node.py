@@ -4,6 +4,7 @@ import json
 from pathlib import Path
 
 from lab.node import PROGRAM
+from lab.page import read_page
 from lab.ports import free_ports
 from lab.process import Process, wait_until
 from lab.urls import read_url
@@ -22,7 +23,7 @@ def test_the_first_node_is_its_own_seed_and_reports_no_problems(tmp_path: Path) 
     def level_of_seeds() -> str | None:
         try:
             ask("readyz")  # 503 until every listener is open
-            findings = json.loads(ask("api/findings.json"))["findings"]
+            findings = json.loads(read_page(tmp_path, "/api/findings.json")[1])["findings"]
         except OSError:
             return None  # not up yet
         return next((one["level"] for one in findings if one["check"] == "seeds"), None)

@@ -40,7 +40,8 @@ def test_released_registry_routes_exist(node, path):
 
 @pytest.mark.parametrize("path", RELEASED["routes"]["status"])
 def test_released_status_routes_exist(node, path):
-    assert node.ask(node.status, path) == 200
+    assert node.page(path)[0] == 200
+    assert node.ask(node.status, path) == (200 if path in {"/livez", "/metrics", "/readyz"} else 403)
 
 
 @pytest.mark.parametrize("path", RELEASED["routes"]["peer"])

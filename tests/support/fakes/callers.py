@@ -1,16 +1,15 @@
-"""Stand-ins for the kernel's knowledge of who has connected."""
+"""A stand-in for the knowledge of who has connected."""
 
+from dataclasses import replace
 from ipaddress import ip_address
 
-from spegel_gossip.admission.callers import ROOT, Caller, SocketOwner
+from spegel_gossip.admission.callers import ROOT, Caller
 
-NODE_SERVICE = Caller(
-    address=ip_address("127.0.0.1"), is_local=True, owner=SocketOwner(ROOT, 2), cgroup_path="/system.slice"
-)
+NODE_SERVICE = Caller(address=ip_address("127.0.0.1"), is_local=True, uid=ROOT)
 
 
 class OnlyRoot:
-    """A `CallerLookup` for a node on which every client is a service that runs as root."""
+    """A `CallerLookup` for a node on which every client is root and has the entry's key."""
 
     own = NODE_SERVICE
 
@@ -18,9 +17,5 @@ class OnlyRoot:
     async def open(cls):
         return cls()
 
-    async def identify(self, exchange):
-        return NODE_SERVICE
-
-
-async def refuse_nobody(exchange):
-    return None
+    def identify(self, exchange):
+        return replace(NODE_SERVICE, has_key=True)

@@ -12,7 +12,7 @@ because tests assert bytes, counts and results rather than times.
 - `registry`: docker-registry and its access log; `tokens`: its token service
 - `stock_registry`: the same with HTTPS, tokens and redirects to `blob_host`, which needs no hosts.toml
 - `containerd`: a containerd of any installed version; `kubelet`: pulls through CRI
-- `node`: a namespace, a containerd and a mirror
+- `node`: a namespace, a containerd and a mirror; `page`: that mirror's status page
 - `pacing`: a slow disk and a slow decompressor for a node
 - `cluster`: `Lab`, which sets up and tears down all of the above
 - `once`: asserts that the registry sent an image only once

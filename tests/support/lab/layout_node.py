@@ -26,6 +26,7 @@ class LayoutNode:
         options = [
             "--plaintext",
             "--store=layout",
+            "--resolve-policy=.=fallback",  # so that a kubelet on this machine changes nothing
             f"--node-name={self.name}",
             f"--state-dir={self.state}",
             f"--registry-listen={HOST}:{self.registry}",

@@ -5,6 +5,7 @@ import json
 import shlex
 import signal
 import socket
+import ssl
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
@@ -209,9 +210,24 @@ class Node:
         except CommandError as error:
             return error.returncode, error.output
 
+    def connect_to_mirror(self) -> socket.socket:
+        """Connect to the registry port, with the key of the mirror's entry if the mirror has written one."""
+        link = self.namespace.connect("127.0.0.1", MIRROR_PORT, timeout=WAIT_TIMEOUT)
+        files = [file for file in self.hosts.glob("*/hosts.toml") if "PRIVATE KEY" in file.read_text()]
+        if not (files and self.writes_hosts):
+            return link
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.load_cert_chain(files[0])
+        return context.wrap_socket(link)
+
     def mirror(self, path: str) -> tuple[int, bytes]:
-        """Send a GET to the mirror's registry port, and return the status and body."""
-        return self.namespace.get("127.0.0.1", MIRROR_PORT, path)
+        """Send a GET to the registry port with the entry's cookie and key, and return the status and body."""
+        with closing(http.client.HTTPConnection("127.0.0.1", MIRROR_PORT)) as connection:
+            connection.sock = self.connect_to_mirror()
+            connection.request("GET", path, headers={"Cookie": "spegel-gossip=1"})
+            answer = connection.getresponse()
+            return answer.status, answer.read()
 
     def admin(self, path: str, **query: str) -> Any:
         """Query the admin socket directly, which is faster than the CLI. Raises OSError if unreachable."""

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import re
+import socket
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, aclosing
 
@@ -8,7 +9,6 @@ import pytest
 import trio
 import trio.testing
 
-from fakes.callers import refuse_nobody
 from fakes.http_client import HttpClient
 from spegel_gossip.diagnostics.status.app import (
     MAX_VIEWERS,
@@ -16,7 +16,7 @@ from spegel_gossip.diagnostics.status.app import (
     EventStreams,
     create_status_app,
 )
-from spegel_gossip.diagnostics.status.server import open_status_handler
+from spegel_gossip.diagnostics.status.server import open_page_handler
 from spegel_gossip.interfaces.routing import OwnersUnreachableError
 from spegel_gossip.net.http.server import HttpServer
 from spegel_gossip.node.listeners import listen
@@ -59,9 +59,7 @@ async def port(nursery: trio.Nursery, health: Health) -> int:
     listener = listen("--status-listen", Address("127.0.0.1", 0))
 
     async def serve(task_status: trio.TaskStatus[None]) -> None:
-        async with open_status_handler(
-            health=lambda: health, snapshots=SNAPSHOTS, refusal_of=refuse_nobody
-        ) as handler:
+        async with open_page_handler(health=lambda: health, snapshots=SNAPSHOTS) as handler:
             await HttpServer(listener, handler).run(task_status=task_status)
 
     await nursery.start(serve)
@@ -102,6 +100,20 @@ async def test_requests_that_arrive_while_the_application_loads_are_all_served(p
             nursery.start_soon(ask)
 
     assert statuses == [200] * 5
+
+
+async def test_the_applications_own_socket_serves_no_other_client(client: HttpClient, monkeypatch) -> None:
+    addresses, connect = [], trio.open_unix_socket
+    monkeypatch.setattr(
+        trio, "open_unix_socket", lambda address: addresses.append(address) or connect(address)
+    )
+    assert (await client.ask("/api/members.json")).status == 200
+
+    with trio.socket.socket(socket.AF_UNIX) as other:
+        await other.connect(addresses[0])
+        await other.send(b"GET /api/members.json HTTP/1.1\r\nHost: a\r\n\r\n")
+
+        assert (await other.recv(100)).startswith(b"HTTP/1.1 403")
 
 
 async def test_a_snapshot_receives_the_query(client: HttpClient) -> None:
