@@ -25,6 +25,8 @@ REMEDIES: Final = {
     "certificate-name": "use a name that the certificate has, or add this one to its subject alternative "
     "names",
     "connection-closed": "check the registry, and any load balancer, proxy or firewall in front of it",
+    "destination-policy": "have the registry name its token service and its storage by https:// URLs, at "
+    "public addresses or at addresses of the same class as its own, such as private ones",
     "dns": "check the spelling of that name, and the node's DNS",
     "download-refused": "check that the registry's storage, such as a bucket or a CDN, accepts its "
     "credentials and this node's address, and whether a firewall or the registry's policy blocks the image",

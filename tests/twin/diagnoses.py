@@ -79,6 +79,7 @@ def _true_causes(attempt):
     causes = {
         "certificate-expired": story.trust == "expired",
         "unknown-ca": story.trust in {"unknown", "ca.crt"},
+        "destination-policy": attempt.is_screened and story.token_network != "same",  # noqa: S105 - no secret
         "plain-http": story.speaks == "HTTP",
         # A TLS server responds to plain HTTP with 400.
         "rejected": story.speaks == "TLS" and any(one.scheme == "http" for one in attempt.plain.requests),

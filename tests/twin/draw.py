@@ -97,6 +97,7 @@ class _Dice:
         self._rng, self._is_quick = random.Random(seed), is_quick
         self._block_rng = random.Random(f"blocked {seed}")
         self._busy_rng = random.Random(f"busy {seed}")
+        self._network_rng = random.Random(f"network {seed}")
         self._style_rng = random.Random(f"style {seed}")
 
     def _chance(self, probability):
@@ -148,7 +149,14 @@ class _Dice:
         elif story.hosts_file == "server":
             styles = ("server", "server", "unknown keys", "wildcard")
             story = replace(story, hosts_file=self._style_rng.choice(styles))
-        return self._with_steps(story)
+        return self._with_steps(story if name == "Docker Hub" else self._with_networks(story))
+
+    def _with_networks(self, story):
+        rng = self._network_rng
+        # containerd's destination policy would keep every pull from a registry on loopback from its CDN.
+        network = "public" if story.is_loopback else rng.choice(("public", "private"))
+        (token_network,) = rng.choices(("same", "public", "private", "loopback"), (7, 1, 1, 1))
+        return replace(story, network=network, token_network=token_network)
 
     def _with_steps(self, story):
         return replace(story, steps=tuple(self._steps(story)))

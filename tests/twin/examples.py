@@ -233,6 +233,38 @@ moved_registries = Scenario(
     )
 )
 
+_AFTER_A_MOVE = (Change("tag moves"), Pull(is_retried=True))
+
+private_addresses = Scenario(
+    (
+        Story((Move("refused"), *_AFTER_A_MOVE), network="private", access="public", in_etc_hosts=True),
+        Story(
+            (*_REFUSALS, *_failing(Fault(404, "layers"))), network="private", access="private", is_held=False
+        ),
+        Story(_failing(Fault(503)), network="private", access="public"),
+        Story(
+            _failing(Fault(500, "token")), network="private", access="public", trust="ca", hosts_file="k3s"
+        ),
+        Story((Pull(by_digest=True),), name="Docker Hub", access="public"),
+        Story(access="public", token_network="loopback"),  # noqa: S106 - no secret
+        Story(access="public", token_network="private"),  # noqa: S106 - no secret
+    )
+)
+"""What containerd's destination policy changes."""
+
+moved_token_service = Scenario(
+    tuple(
+        Story(
+            (Move(old_address, "token"), *_AFTER_A_MOVE, Pull("wrong", is_retried=True)),
+            access="public",
+            in_etc_hosts=True,
+            hosts_file="server",
+            trust="ca",
+        )
+        for old_address in (503, "web page")
+    )
+)
+
 moved_behind_an_empty_cache = Scenario(
     tuple(
         Story(

@@ -92,6 +92,8 @@ class Internet:
         if (registry.old_addresses if is_at_old_address else self.broken[node]).get(role) == "no backend":
             return
         speaks = registry.story.speaks if role == "registry" else "TLS"
+        if role == "token" and registry.story.has_local_token_service:
+            speaks = "HTTP"
         is_tls = connection.recv(1, socket.MSG_PEEK) == _TLS_HANDSHAKE
         if is_tls and speaks == "HTTP":
             connection.recv(65_536)

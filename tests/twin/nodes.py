@@ -20,7 +20,7 @@ from lab.process import run
 from lab.shipped import ShippedNode
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.service import ContainerdService
-from twin.places import NETWORK, NETWORK_6, PROXY_ADDRESS, PROXY_PORT, hosts_of
+from twin.places import NETWORKS, PROXY_ADDRESS, PROXY_PORT, hosts_of
 from twin.registry import LOGINS, NODE_TOKEN
 from twin.scenario import DNS_TIMEOUT, Setup
 
@@ -36,11 +36,10 @@ class TwinNode(ShippedNode):
 
         self._setup = setup
         self.more_flags = () if setup.policy == "public" else (f"--resolve-policy=.={setup.policy}",)
-        routes = [
-            f"route add local {network} dev lo" for network in (NETWORK, NETWORK_6, f"{PROXY_ADDRESS}/32")
-        ]
-        for family, lines in (("-4", routes[::2]), ("-6", routes[1:2])):
-            run("ip", family, "-n", self.namespace.name, "-batch", "-", input_text="\n".join(lines) + "\n")
+        for family, is_v6 in (("-4", False), ("-6", True)):
+            networks = (one for one in (*NETWORKS, f"{PROXY_ADDRESS}/32") if (":" in one) == is_v6)
+            routes = "".join(f"route add local {network} dev lo\n" for network in networks)
+            run("ip", family, "-n", self.namespace.name, "-batch", "-", input_text=routes)
         self.block({})
 
     def on_node(self, *argv):
@@ -53,7 +52,7 @@ class TwinNode(ShippedNode):
     def block(self, verdicts):
         """Replace the firewall. `verdicts` has "refused" or "dropped" by address and port."""
         if self._setup.proxy == "required":
-            verdicts = {(NETWORK, None): "dropped", (NETWORK_6, None): "dropped"} | verdicts
+            verdicts = {(network, None): "dropped" for network in NETWORKS} | verdicts
         for program, is_v6 in (("iptables-restore", False), ("ip6tables-restore", True)):
             rules = [
                 f"-A INPUT -d {address} -p tcp {f'--dport {port}' if port else ''} "

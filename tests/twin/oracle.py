@@ -55,7 +55,7 @@ def differences(case, *, judges_time):
     else:
         rules, timed = [_result, _credentials, _source, _cover], [_time, _prompt_cover]
     if not isinstance(case, Tally):
-        rules.append(_login)
+        rules += [_login, _forbidden_requests]
     elif any(fault.share < 1 for fault in case.phase.faults):
         return
     for rule in rules + timed * judges_time:
@@ -95,6 +95,14 @@ def _login(attempt):
     is_allowed = setup.policy == "fallback" or (setup.checks_logins and attempt.has_grant)
     if attempt.is_by_cluster and is_private and not is_allowed:
         yield Difference("private image", f"the pull has {sorted(attempt.credentials)}")
+
+
+def _forbidden_requests(attempt):
+    """A token service to which containerd's destination policy does not lead gets no request at all."""
+    plain = attempt.plain
+    if plain.cause == "blocked" and "failed to authorize" in plain.error:
+        for sender in {one.sender for one in attempt.mirrored.requests if one.role == "token"}:
+            yield Difference("forbidden request", f"a {sender} has reached the token service")
 
 
 def _is_dialling(attempt):
@@ -343,6 +351,7 @@ def _download_cover(attempt):
     if (
         is_limited
         and can_redirect
+        and not attempt.forbids_redirect
         and is_held
         and not (situation.has_failed_before or attempt.mirrored.image)
     ):

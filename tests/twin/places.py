@@ -2,7 +2,9 @@
 
 from dataclasses import dataclass, replace
 
-NETWORK, NETWORK_6 = "10.88.0.0/16", "fd00:88::/64"
+PREFIXES = {"public": ("11.88.", "2a88:88::"), "private": ("10.88.", "fd00:88::")}
+
+NETWORKS = [network for v4, v6 in PREFIXES.values() for network in (f"{v4}0.0/16", f"{v6}/64")]
 """Every node routes these to itself, and has servers of its own there. No packet leaves the node."""
 
 PROXY_ADDRESS, PROXY_PORT = "10.89.0.1", 3128
@@ -12,9 +14,9 @@ NAMES = {
     "name:port": ("registry-{n}.lab", 5000),
     "name:80": ("registry-{n}.lab", 80),
     "name:443": ("registry-{n}.lab", 443),
-    "address:port": ("10.88.{n}.1", 5000),
+    "address:port": ("{address}", 5000),
     "IPv6 name": ("registry-{n}.lab", None),
-    "[IPv6]:port": ("fd00:88::{n}:1", 5000),
+    "[IPv6]:port": ("{address}", 5000),
     "localhost": ("localhost", None),
     "localhost:80": ("localhost", 80),
     "localhost:port": ("localhost", 0),
@@ -56,24 +58,28 @@ class Host:
 def hosts_of(story, number):
     """Return the hosts of the story with this number, which counts from 1, by role."""
     pattern, port = NAMES[story.name]
-    address = f"fd00:88::{number}:1" if "IPv6" in story.name else f"10.88.{number}.1"
+    v4, v6 = PREFIXES[story.network]
+    address = f"{v6}{number}:1" if "IPv6" in story.name else f"{v4}{number}.1"
+    if story.has_local_token_service:
+        token = Host("token", "127.0.0.1", "127.0.0.1", 8000 + number)
+    else:
+        prefix, _ = PREFIXES.get(story.token_network, (v4, v6))
+        token = Host("token", f"token-{number}.lab", f"{prefix}{number}.2")
     hosts = [
         Host(
             "registry",
-            pattern.format(n=number),
+            pattern.format(n=number, address=address),
             "127.0.0.1" if story.is_loopback else address,
             5000 + number if port == 0 else port,
         ),
-        Host("token", f"token-{number}.lab", f"10.88.{number}.2"),
-        Host("cdn", f"cdn-{number}.lab", f"10.88.{number}.3"),
-        Host(
-            "cache", "mirror.gcr.io" if story.is_cache_public else f"cache-{number}.lab", f"10.88.{number}.4"
-        ),
+        token,
+        Host("cdn", f"cdn-{number}.lab", f"{v4}{number}.3"),
+        Host("cache", "mirror.gcr.io" if story.is_cache_public else f"cache-{number}.lab", f"{v4}{number}.4"),
     ]
     if story.second_cache != "none":
-        hosts.append(Host("second cache", f"second-cache-{number}.lab", f"10.88.{number}.6"))
+        hosts.append(Host("second cache", f"second-cache-{number}.lab", f"{v4}{number}.6"))
     if story.name == "Docker Hub":
-        hosts.append(Host("web site", "docker.io", f"10.88.{number}.5"))
+        hosts.append(Host("web site", "docker.io", f"{v4}{number}.5"))
     return {host.role: host for host in hosts}
 
 

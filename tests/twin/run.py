@@ -25,7 +25,7 @@ from twin.stage import Stage
 GRACE = 40.0
 """Seconds beyond twice the plain twin's time after which the pull with the mirror counts as hanging."""
 
-_ANY_REGISTRY = re.compile(r"registry-\d\.lab|10\.88\.\d|fd00:88|localhost|127\.0\.0\.1:50|docker\.io")
+_ANY_REGISTRY = re.compile(r"registry-\d\.lab|1[01]\.88\.\d|:88::|localhost|127\.0\.0\.1:50|docker\.io")
 
 
 def play(scenario, version, *, save_logs=None):

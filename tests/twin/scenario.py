@@ -161,6 +161,12 @@ class Story(_Terse):
     speaks: str = "TLS"
     """"TLS", "HTTP" or "both"."""
 
+    network: str = "public"
+    """The class of the hosts' addresses: "public" or "private"."""
+
+    token_network: str = "same"  # noqa: S105 - no secret
+    """That of the token service: the "same", "public", "private", or "loopback" in plain HTTP."""
+
     trust: str = "public"
     """The certificate: "public", "expired", or one of a private CA, which is "unknown" or named in the
     "node's store", by "ca" in hosts.toml or by a "ca.crt", or which hosts.toml excuses with "skip_verify"."""
@@ -230,6 +236,10 @@ class Story(_Terse):
         """The kind of each cache, by its role."""
         kinds = {"cache": self.cache, "second cache": self.second_cache}
         return {role: kind for role, kind in kinds.items() if kind != "none"}
+
+    @property
+    def has_local_token_service(self):
+        return self.token_network == "loopback"  # noqa: S105 - no secret
 
     @property
     def admits_guests(self):

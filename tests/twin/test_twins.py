@@ -23,6 +23,7 @@ LONG_EXAMPLES = (
     "moved_behind_a_failing_cache",
     "moved_behind_an_empty_cache",
     "moved_registry_returns",
+    "moved_token_service",
     "outages_with_more_hosts",
     "own_logins",
     "public_cache_before_docker_hub",
@@ -97,6 +98,7 @@ def test_known_faults_stay_fixed(version, name):
     ("version", "name"),
     [
         (NEWEST, "private_images"),
+        (NEWEST, "private_addresses"),
         matrix(OLDEST, "private_images"),
         *(matrix(NEWEST, name) for name in ("outages", "moved_registries", "outages_with_more_hosts")),
     ],

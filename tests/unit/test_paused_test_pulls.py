@@ -1,5 +1,6 @@
 """A pause keeps test pulls from containerd."""
 
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -10,7 +11,7 @@ from spegel_gossip.node.resolution import make_second_opinion
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.probes.results import NO_RESULT
-from spegel_gossip.pullpath.testpull import FailedHost, Route
+from spegel_gossip.pullpath.testpull.results import FailedHost, Route
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 
 
@@ -33,7 +34,10 @@ class RecordingContainerd:
 @pytest.mark.parametrize(("is_paused", "pulls"), [(False, 1), (True, 0)])
 def test_containerd_gets_a_test_pull_unless_the_mirror_is_paused(is_paused, pulls):
     containerd, path = RecordingContainerd(), SimpleNamespace(mirror=SimpleNamespace(port=21500))
-    config, store = SimpleNamespace(containerd=ContainerdConfig()), SimpleNamespace(link=containerd)
+    config, store = (
+        SimpleNamespace(containerd=ContainerdConfig(), state_dir=Path()),
+        SimpleNamespace(link=containerd),
+    )
     tester = make_second_opinion(config, path, store, lambda: is_paused).tester
     name = Reference("registry.test", "app", "v1", None)
     host = FailedHost(RegistryEndpoint("https://registry.test/v2"), NO_RESULT, ())

@@ -112,6 +112,13 @@ CAUSES: Final = (
         when=lambda probe: probe.outcome is ProbeOutcome.FOUND,
     ),
     CauseRule(
+        "destination-policy",
+        "the registry sends its clients where containerd does not follow ({detail})",
+        REMEDIES["destination-policy"],
+        lambda probe: probe.decisive.fault is ProbeFault.DESTINATION,
+        fails_every_pull=True,
+    ),
+    CauseRule(
         "backend",
         "the registry reports a failure of its own ({detail})",
         REMEDIES["backend"],

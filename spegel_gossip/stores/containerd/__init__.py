@@ -11,6 +11,7 @@ disk/             how much the mirror stores, and what it deletes when space run
 verifier          detects and aborts corrupt downloads
 puller            pulls images through CRI
 resolving         resolves a name through the transfer service, and downloads nothing
+error_chain       recognises the cause in a failed pull's error
 config            connection settings
 
 Where containerd pulls from, and its configuration files, are the subject of `pullpath`.

@@ -18,7 +18,7 @@ from spegel_gossip.probes.dial import RuntimeView
 from spegel_gossip.probes.login import NO_LOGIN, LoginIdentity
 from spegel_gossip.probes.results import Contact
 from spegel_gossip.pullpath.second_opinion import ContainerdOpinion
-from spegel_gossip.pullpath.testpull import Result
+from spegel_gossip.pullpath.testpull.results import Result
 
 TIMEOUT = 30.0
 """Seconds for which containerd waits for a connection or a response, also from the mirror."""
@@ -48,6 +48,10 @@ class Attempt:
     """Whether the cluster resolved it, and the mirror later forgot that its registry is down."""
 
 
+async def _is_allowed(*_):
+    return True
+
+
 class ResolvingNode:
     def __init__(self, registry, *, has_cri=True, logins="unseen"):
         self._logins = logins
@@ -59,7 +63,8 @@ class ResolvingNode:
         hosts.mirror_has_dial_timeout = False
         path = SimpleNamespace(is_network_hidden=lambda: has_cri, hosts=lambda _: hosts, view=lambda _: view)
         path.is_running = lambda: has_cri
-        opinion = ContainerdOpinion(path, SimpleNamespace(pull=self._test_pull), self._own_login)
+        path.has_transfer_service, path.is_redirect_allowed = lambda: False, _is_allowed
+        opinion = ContainerdOpinion(path, SimpleNamespace(pull=self._test_pull), None, self._own_login)
         self._mirror = LoneResolver(
             RegistryConfig(
                 resolve_policies=ResolvePolicies.parse([".=login" if logins == "checked" else ".=fallback"])

@@ -273,3 +273,30 @@ def test_a_name_with_an_invisible_character_is_invalid():
     pod = workload("app\u200b", state={"waiting": {"reason": "InvalidImageName", "message": message}})
 
     assert [one.state for one in pulls_of(pod, [])] == ["failed"]
+
+
+REGISTRY = OWN.partition("/")[0]
+BLOCKED = "dial tcp 10.0.0.1:443: callscreen: blocked 10.0.0.1 port 443 (private): class not permitted"
+DOWNGRADE = "callscreen: blocked http://cdn.example.com/a?b=%5BREDACTED%5D: scheme not permitted"
+REQUEST = 'failed to do request: destination policy: Head "{}": {}'
+FOR_GUEST = 'failed to authorize: failed to fetch anonymous token: destination policy: Get "{}": {}'
+
+
+@pytest.mark.parametrize(
+    ("error", "cause"),
+    [
+        (FOR_GUEST.format(token_url("auth.example.com"), BLOCKED), "destination-policy"),
+        (FOR_GUEST.format(token_url(REGISTRY), BLOCKED), "destination-policy"),
+        (REQUEST.format("https://cdn.example.com/a", BLOCKED), "destination-policy"),
+        (REQUEST.format("http://cdn.example.com/a?b=%5BREDACTED%5D", DOWNGRADE), "destination-policy"),
+        (REQUEST.format(url(OWN), BLOCKED), "hidden"),
+        (REQUEST.format("https://cache.example.com/v2/a?ns=%5BREDACTED%5D", BLOCKED), "hidden"),
+        (
+            'failed to do request: Head "https://127.0.0.1:21500/v2/a": '
+            'failed to parse Location header "registry-error%# advice": parse "registry-error%": invalid',
+            "hidden",
+        ),
+    ],
+)
+def test_the_destination_policy_is_the_cause_unless_it_has_blocked_the_mirrors_redirect(error, cause):
+    assert why(name(OWN, error)).cause == cause

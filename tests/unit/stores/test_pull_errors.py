@@ -16,7 +16,7 @@ from spegel_gossip.stores.containerd.puller import _translate_error
         ("unexpected status code https://{}: 404", PullProblem.UNKNOWN_IMAGE),
         ("unexpected status from HEAD request to https://{}: 403 Forbidden", PullProblem.UNAUTHORISED),
         ("failed to fetch anonymous token: unexpected status: 401", PullProblem.UNAUTHORISED),
-        ("server message: insufficient_scope: no access", PullProblem.UNAUTHORISED),
+        ("server message: insufficient_scope: authorization failed", PullProblem.UNAUTHORISED),
         ("dial tcp 10.0.0.1:401: connect: connection refused", PullProblem.FAILED),
         ("short read: expected 403 bytes but got 401: unexpected EOF", PullProblem.FAILED),
         ("failed size validation: 401 != 404", PullProblem.FAILED),

@@ -17,6 +17,7 @@ from spegel_gossip.probes.login import NO_LOGIN
 from spegel_gossip.probes.results import (
     PROBE_PATIENCE,
     Contact,
+    GuestAnswer,
     Opinion,
     ProbeKind,
     ProbeOutcome,
@@ -171,7 +172,7 @@ class ScriptedContainerd:
     async def ask_as_guest(self, image, _untested):
         self.asked_as_guest.append(image)
         await trio.sleep(A_MOMENT)
-        return self.guest_outcome
+        return GuestAnswer(self.guest_outcome)
 
     async def pull_again(self, _image, login):
         self.repeated_logins.append(login)

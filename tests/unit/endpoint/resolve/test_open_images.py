@@ -13,7 +13,7 @@ from spegel_gossip.ledger.attempts import MAX_UNCHANGED_PULL_MS
 from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.oci.resolve_policy import ResolvePolicy
 from spegel_gossip.probes.login import LoginIdentity
-from spegel_gossip.probes.results import Contact, ProbeOutcome
+from spegel_gossip.probes.results import Contact, GuestAnswer, ProbeOutcome
 from unit.endpoint.resolve.scripted import (
     APP,
     BAD_CERTIFICATE,
@@ -137,7 +137,7 @@ async def test_a_registry_that_returns_between_the_probe_and_the_test_pull_can_h
 
     async def find_it_back(*_):
         node.result = FOUND
-        return ProbeOutcome.FOUND
+        return GuestAnswer(ProbeOutcome.FOUND)
 
     node.containerd.ask_as_guest = find_it_back
     assert await opens(node, REFUSED)

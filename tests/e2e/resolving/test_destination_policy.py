@@ -1,0 +1,103 @@
+"""A registry at a private address, to which containerd's destination policy forbids the mirror's redirect.
+
+The twin's example `private_addresses` has a moved registry, Docker Hub, and token services of other classes.
+"""
+
+import json
+
+import pytest
+
+from lab import images
+from lab.kubelet import back_off, pull
+from lab.platforms import CERTS, default_chart
+from lab.process import wait_until
+from lab.registry import HOST
+from lab.stock_registry import SYSTEM_CAS
+from lab.tokens import LOGIN
+
+IS_STOCK = True
+NODES = 2
+
+
+def start(lab, nodes, *flags):
+    for node in nodes:
+        node.more_flags += flags
+    lab.start_nodes(nodes=nodes)
+
+
+def hold(lab, nodes, repository, login=None):
+    """Return an image's name and ID, once the first node has it and the second knows that."""
+    image, name = images.image(f"{repository} {nodes[0].platform.files}"), f"{HOST}/{repository}:v1"
+    lab.registry.push(image, repository, "v1")
+    assert pull(nodes[0], name, login).error == ""
+    nodes[1].wait_holders(name, nodes[0].name)
+    return name, image.blobs[0].digest
+
+
+def causes(node, name):
+    """Return the causes that `doctor IMAGE` finds, and that `why` shows in place of a hidden error."""
+    findings = json.loads(node.doctor(name, "--json")[1])["findings"]
+    return [one["image_cause"]["code"] for one in findings if "image_cause" in one]
+
+
+def test_a_revoked_secret_gets_no_image_from_a_healthy_registry(lab, boot, monkeypatch):
+    lab.registry.start(is_private=True)
+    _, puller = nodes = boot(default_chart(), count=2)
+    start(lab, nodes, "--resolve-policy=.=login")
+    name, _ = hold(lab, nodes, "team/revoked", LOGIN)
+    wait_until(lambda: nodes[0].saved_facts("granted"), what="the secret's grant")
+    monkeypatch.setattr(lab.registry.tokens, "login", ("lab", "rotated"))
+
+    assert pull(puller, name, LOGIN).image_id is None
+    back_off()
+    assert pull(puller, name, LOGIN).image_id is None
+    assert puller.metrics()["spegel_gossip_registry_test_pulls_total"] > 0
+
+
+@pytest.mark.parametrize("place", [pytest.param("store", marks=pytest.mark.matrix), "unmounted file"])
+def test_a_public_image_has_cover_although_the_pod_lacks_the_ca(lab, boot, place):
+    lab.registry.start(is_private=True)
+    files = {
+        "/etc/company/ca.pem": lab.registry.authority.read_text(),
+        f"{CERTS}/{HOST}/hosts.toml": f'server = "https://{HOST}"\nca = "/etc/company/ca.pem"\n[host]\n',
+        str(SYSTEM_CAS): "",
+    }
+    _, puller = nodes = boot(default_chart(files={} if place == "store" else files), count=2)
+    for node in nodes:
+        node.image_has_lab_ca = False
+    start(lab, nodes)
+    public, public_id = hold(lab, nodes, "public/app")
+    private, _ = hold(lab, nodes, "team/app", LOGIN)
+    puller.wait_covered(public, timeout=120)
+    wait_until(lambda: nodes[0].saved_facts("private"), what="the private image's survey", timeout=120)
+
+    lab.registry.stop()
+
+    if (outcome := pull(puller, public)).error:
+        back_off()
+        outcome = pull(puller, public)
+    assert outcome.image_id == public_id, outcome.error
+    assert pull(puller, private, LOGIN).image_id is None
+
+
+def test_a_failed_pull_shows_the_registrys_error_or_advice(lab, boot):
+    lab.registry.start(is_private=True)
+    (node,) = boot(default_chart(), count=1)
+    start(lab, [node])
+    lab.registry.push(images.image("advice"), "team/advice", "v1")
+    name = f"{HOST}/team/advice:v1"
+
+    assert pull(node, f"{HOST}/team/advice:typo", LOGIN).error.endswith("team/advice:typo: not found")
+    for login in (None, ("lab", "mistyped")):
+        error = pull(node, name, login).error
+        assert "callscreen" not in error
+        assert "pull secret" in error or "401" in error or "pull access denied" in error
+    assert causes(node, name) == ["denied"]
+
+    lab.registry.stop()
+
+    error = pull(node, name, LOGIN).error
+    assert "callscreen" not in error
+    assert "temporarily unavailable" in error or "connection refused" in error
+    assert causes(node, name) == ["unreachable"]
+    assert "destination policy" not in node.containerd.log.read_text()
