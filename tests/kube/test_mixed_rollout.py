@@ -10,17 +10,21 @@ from itertools import product, starmap
 
 import pytest
 
+from kube.documents import code_block
 from kube.policies import host_firewall, namespace
 from kube.release import IMAGE, NAME, NAMESPACE, STATE_DIR, Release
 from kube.upgrading import assert_shares, continuous_pulls, upgraded_nodes
 from kubelab.archives import read_archive
+from kubelab.cluster import ROOT
 from kubelab.programs import program
 from lab.built import PREVIOUS_PEER_PORT, previous_image_archive, previous_release
 from lab.node import PEER_PORT
 from lab.process import wait_until
+from lab.registry import HOST
 
 pytestmark = pytest.mark.timeout(900)
 
+INSTALL = "docs/install/helm.md"
 WHERE = ("-n", NAMESPACE)
 PODS, HOSTS = "NetworkPolicy", "CiliumClusterwideNetworkPolicy"
 VALUES = {
@@ -140,6 +144,25 @@ def test_both_releases_share_images_in_an_upgrade_and_its_rollback(cluster, rele
         replace_pod(cluster, release, new, upgraded=[])
         assert_shares(cluster, release, holder=old, puller=new)
 
+        helm("upgrade", name, chart, *options)
+        replace_pod(cluster, release, old, upgraded=[old])
+        assert_both_releases_share()
+
     assert release.restarts() == 0
     helm("uninstall", NAME, *WHERE, "--no-hooks")
     wait_until(lambda: not policies(cluster, kind), what="the policies to be deleted", timeout=120)
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("kind", [None])
+def test_kubectl_applies_the_manifests_of_either_release_over_the_others(cluster, release):
+    """kubectl merges a list of ports by number, and the previous release declares one number twice."""
+    apply = code_block(INSTALL, "deploy/manifests/spegel-gossip.yaml").replace("REGISTRY", HOST)
+    apply = apply.replace("spegel-gossip.yaml", cluster.values_file)
+    cluster.kubectl("create", "secret", "generic", f"{NAME}-key", f"--from-literal=key={'A' * 43}=", *WHERE)
+
+    for directory, tag in [(previous_release(), "previous"), (ROOT, "dev")] * 2:
+        cluster.shell(f"cd {directory}\n{apply.replace('TAG', tag)}")
+        release.wait_ready(len(cluster.nodes))
+
+        assert upgraded_nodes(cluster, release) == (cluster.nodes if tag == "dev" else [])
