@@ -34,6 +34,8 @@ MB = 1_000_000
 HANG = 40.0
 """Seconds for which a hanging request hangs."""
 
+SHARES_IMPORTS = "--tag-policy=:local$=cluster"
+
 _numbers = count()
 
 
@@ -181,7 +183,7 @@ BEYOND_THE_BOUND = {"starved_20m", "starved_and_cold"}
 
 @contextmanager
 def _scene(lab: Lab, contestant: str) -> Iterator[Scene]:
-    with contestants.started(lab, contestant), ExitStack() as stack:
+    with contestants.started(lab, contestant, flags=[SHARES_IMPORTS]), ExitStack() as stack:
         stack.callback(herds.lift, lab)
         for node in lab.nodes:
             stack.callback(node.namespace.heal)

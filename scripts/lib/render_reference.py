@@ -46,7 +46,7 @@ METRIC_PREFIX = "spegel_gossip_"
 PORTS = {
     "registry": ("TCP", "`127.0.0.1`", "containerd's pulls"),
     "router": ("UDP and TCP", "the node's", "gossip and transfers between nodes"),
-    "metrics": ("TCP", "`127.0.0.1` and the node's", "metrics, health probes, and the status page for root"),
+    "metrics": ("TCP", "`127.0.0.1` and the node's", "metrics and health probes"),
     "cleanup": ("TCP", "a cleanup pod's", "progress checks between the pods of an uninstall"),
 }
 """Protocol, address and purpose of each port under the chart's `service`."""
@@ -58,9 +58,7 @@ PROTOCOL_METRICS = (f"{METRIC_PREFIX}swim_", f"{METRIC_PREFIX}wire_")
 """The prefixes of the metrics that the manual lists only by name, because operators rarely need them."""
 
 REGISTRY_STATES = {
-    RegistryState.HAS_IMAGE: "has the name",
-    RegistryState.LACKS_IMAGE: "lacks the name",
-    RegistryState.UNDISCLOSED: "requires a login or is slow, so the mirror cannot look for the name",
+    RegistryState.PRESUMED_UP: "responds, even slowly or with a refusal",
     RegistryState.RATE_LIMITED: "rate-limits a public repository, and the kubelet retries the pull",
     RegistryState.SUSPECT: "fails the mirror's request in a way that proves no outage",
     RegistryState.NEVER_REACHED: "has never been reached by any mirror",
@@ -71,7 +69,6 @@ REGISTRY_STATES = {
 CONDITIONS = {
     None: "",
     Proof.OPEN_IMAGE: ", if the image is public",
-    Proof.UNCLAIMED_NAME: ", if the repository is public",
 }
 
 
@@ -223,16 +220,21 @@ def causes() -> str:
 
 
 def name_decisions() -> str:
-    def resolver(state: RegistryState, origin: Origin) -> str:
-        if not action_for(ResolvePolicy.PUBLIC, state, origin).is_served:
+    def resolver(state: RegistryState, origin: Origin, *, is_reserved: bool = False) -> str:
+        if not action_for(ResolvePolicy.PUBLIC, state, origin, has_reserved_name=is_reserved).is_served:
             return "registry"
-        return f"**cluster**{CONDITIONS[proof_for(ResolvePolicy.PUBLIC, state, origin)]}"
+        return f"**cluster**{CONDITIONS[proof_for(ResolvePolicy.PUBLIC, origin)]}"
 
     rows = [
-        (words, resolver(state, Origin.PULLED), resolver(state, Origin.IMPORTED))
+        (
+            words,
+            resolver(state, Origin.PULLED),
+            resolver(state, Origin.IMPORTED),
+            resolver(state, Origin.IMPORTED, is_reserved=True),
+        )
         for state, words in REGISTRY_STATES.items()
     ]
-    return table(("the registry", "pulled", "imported or retagged"), rows)
+    return table(("the registry", "pulled", "imported or retagged", "the same, under `*.invalid/`"), rows)
 
 
 def values_file() -> dict:

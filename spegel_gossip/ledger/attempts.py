@@ -128,6 +128,12 @@ class Cover(Enum):
     NO_GRANT = auto()
     """It would have resolved the name for another login."""
 
+    IMPORT = auto()
+    """A node has imported the name, which the policy does not share."""
+
+    CONTRADICTED = auto()
+    """The registry has told another node something else about the name."""
+
     BY_CHOICE = auto()
     """Only a policy has bypassed the registry, which is not known to be down or to lack the image."""
 
@@ -347,6 +353,13 @@ class Attempts:
                 failed = [one for one in unfinished if one.has_failed(now_ms)]
                 if len(failed) >= FAILING_AFTER:
                     yield unfinished[-1]
+
+    def failed_imports(self, now_ms: int) -> Iterator[Reference]:
+        """Yield the names of unshared imports that the registry has failed to resolve."""
+        for attempts in self._attempts.values():
+            for name in dict.fromkeys(one.name for one in attempts if one.cover is Cover.IMPORT):
+                if any(one.has_failed(now_ms) for one in self.unfinished(name, now_ms)):
+                    yield name
 
     def expects(self, name: Reference, digest: Digest, stored_at_ms: int) -> bool:
         """Return whether `finish_deferred` would find an attempt."""

@@ -42,6 +42,7 @@ class Reporter:
             spares,
             parts.resolver.catalog.current,
             parts.resolver.uncovered_by,
+            parts.resolver.is_unshared_import,
         )
         self.traffic = Traffic(
             parts.config.node_name,

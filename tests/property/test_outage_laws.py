@@ -461,7 +461,8 @@ def test_an_import_does_not_replace_the_image_of_a_registry_that_is_back_but_slo
 
 
 def test_only_the_first_import_waits_for_dropped_packets():
-    history, _ = run([Pull(Registry.DROPS, is_imported=True)] * 2)
+    imported = Pull(Registry.DROPS, repository="imported", is_imported=True, after=1)
+    history, _ = run([Pull(Registry.HEALTHY), imported, imported, imported])
 
     assert (history[-1].resolver, history[-1].seconds) == ("cluster", pytest.approx(STUCK_WAIT))
 

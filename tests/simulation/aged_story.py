@@ -32,7 +32,8 @@ from simulation.scenario import (
 
 VETERAN, VETERANS_REGISTRY = 0, "builds.test"
 APPS = tuple(f"{REGISTRY}/{name}" for name in ("shop:stable", "shop:latest", "tools:v1", "vault:stable"))
-IMPORTED = f"{REGISTRY}/local:v1"
+NO_REGISTRY = "cluster.invalid"
+IMPORTED = f"{NO_REGISTRY}/local:v1"
 EXPIRING_REGISTRY = "expiring.test"
 AGENT = f"{EXPIRING_REGISTRY}/agent:v1"
 
@@ -91,6 +92,7 @@ class Story(Dice):
             (
                 Registry(has_logins=True),
                 Registry(VETERANS_REGISTRY),
+                Registry(NO_REGISTRY),
                 Registry(EXPIRING_REGISTRY, has_logins=True),
             ),
             settings=(

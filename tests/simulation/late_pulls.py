@@ -22,6 +22,7 @@ LARGE = Image("registry.test/tools:large", (*layers("large", *[12 * MB] * 3), *S
 TWENTY = Image("registry.test/twenty:v1", layers("twenty", 20 * MB))
 TINY = Image("registry.test/tiny:v1", layers("tiny", 3 * MB))
 IMPORTED = Image("registry.test/ten:local", layers("local", *[MB] * 4))
+SHARES_IMPORT = (("tag-policy", ":local$=cluster"),)
 
 
 def after_node_0(image, delay=0.5):
@@ -65,6 +66,7 @@ holder_drops_tcp_beside_an_import = Scenario(
         Pull(4, 1, IMPORTED.name, cancel_after=20),
         Pull(4.2, 1, TEN.name),
     ),
+    settings=SHARES_IMPORT,
 )
 lease_holder_is_short_of_cpu = Scenario((Node(cpu=0.02), Node(), Node()), (TWENTY,), after_node_0(TWENTY, 2))
 reader_is_short_of_cpu_and_a_node_is_lost = Scenario(
@@ -83,6 +85,7 @@ import_fills_all_slots = Scenario(
         NodeFault(3.3, 0, "tcp blocked"),
         Pull(4, 1, TINY.name),
     ),
+    settings=SHARES_IMPORT,
 )
 MANY = Image("registry.test/many:v1", layers("many", *[50_000] * 60))
 trial_behind_queued_requests = Scenario((Node(route=2), Node(), Node()), (MANY,), after_node_0(MANY))

@@ -107,6 +107,8 @@ class Mishaps(Dice):
         }
         if policy := self._weighted(_POLICIES):
             settings["resolve-policy"] = f".*={policy}"
+        if any(isinstance(one, Import) and one.image.name.endswith("-local") for one in self._events):
+            settings["tag-policy"] = "-local$=cluster"
         events = (replace(event, at=round(max(0, event.at), 2)) for event in self._events)
         return Scenario(
             tuple(self._nodes),

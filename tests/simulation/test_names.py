@@ -1,5 +1,7 @@
 """Whole clusters resolve names to the right image, whatever their clocks and their containerd."""
 
+from dataclasses import replace
+
 import pytest
 
 from simulation.oracle import judge
@@ -87,6 +89,7 @@ SCENARIOS = {
             *RESTARTS,
             Pull(30, 2, NAME),
         ),
+        settings=(("resolve-policy", ".*=cluster"),),
     ),
     "silence without a response timeout": Scenario(
         (Node(containerd="2.1.4"),) * 3,
@@ -174,3 +177,42 @@ def test_a_failure_in_an_earlier_outage_does_not_make_a_first_attempt_a_retry():
 
     assert pulls[3][-1].digest == pulls[0][-1].digest
     assert pulls[6][-1].digest not in {None, pulls[0][-1].digest}
+
+
+@pytest.mark.parametrize("kind", ["refuses", "unreachable", "no such host", "silent", 503, 429])
+@pytest.mark.parametrize("has_moved", [False, True], ids=["current", "moved"])
+def test_a_node_with_a_fault_of_its_own_gets_only_the_current_image(kind, has_moved):
+    events = (
+        Pull(0, 0, NAME),
+        *[Push(5, NEW)] * has_moved,
+        RegistryFault(10, kind, node=1),
+        Pull(20, 1, NAME, retries=2),
+    )
+
+    # Later releases time out by themselves, which takes longer than the run.
+    nodes = (Node(containerd="2.1.4"),) * 3 if kind == "silent" else THREE
+
+    verdict = judge(Scenario(nodes, (OLD,), events))
+
+    assert [one.text for one in verdict.findings] == []
+    assert bool(verdict.mirrored.pulls[len(events) - 1][-1].digest) != has_moved
+
+
+@pytest.mark.parametrize(
+    "outage",
+    [
+        RegistryFault(25, "refuses"),
+        RegistryFault(25, 503, requests="downloads"),
+        RegistryFault(25, 429, requests="downloads"),
+        DeclareOutage(25, 0, 600),
+    ],
+    ids=["down", "downloads fail", "rate limit", "declared"],
+)
+def test_no_node_gets_a_blocked_image_in_a_later_outage(outage):
+    blocked = replace(OLD, blocked_with=412, held_by=(0,), has_index=True)
+    events = Pull(5, 1, NAME, retries=3), outage, Pull(30, 2, NAME, retries=1)
+
+    verdict = judge(Scenario(THREE, (blocked,), events))
+
+    assert [one.text for one in verdict.findings] == []
+    assert {one.digest for attempts in verdict.mirrored.pulls.values() for one in attempts} == {None}

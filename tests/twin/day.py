@@ -77,7 +77,7 @@ class Day:
         run("mount", "-t", "tmpfs", "-o", "size=200m", "none", str(self.disk))
         stack.callback(run, "umount", "--lazy", str(self.disk))
         self.peer.path("/var/lib/containerd").symlink_to("data/containerd")
-        self.imported = f"{self.hosts['registry'].name}/team/imported:{TAG}"
+        self.imported = f"cluster.invalid/team/imported:{TAG}"
         self.elsewhere = self.push("elsewhere", at="cache")
         self._phase, self._taken = "", 0
         enable_cri(nodes.all)
@@ -225,8 +225,6 @@ class Day:
         write_archive(images.image("imported"), archive := self.nodes.directory / "image.tar", self.imported)
         self.peer.containerd.ctr("images", "import", *self.peer.containerd.build.locally, str(archive))
         self.mirrored.wait_holders(self.imported, "peer")
-        assert not self.pull(self.mirrored, self.imported, "none")  # The 404 may hide a private repository.
-        back_off()
         assert self.pull(self.mirrored, self.imported, "none")
 
     def _outage(self, old):

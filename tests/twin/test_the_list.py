@@ -25,8 +25,7 @@ ROWS = {
     "Connection": {"sends nothing": "connects to the registry and sends nothing"},
     "Probe": {
         "HEAD": f"outage: the mirror sends HEAD {_MANIFEST}",
-        "imported": f"import: the mirror sends HEAD {_MANIFEST}",
-        "token": "(import|outage): the mirror sends GET /token",
+        "token": "outage: the mirror sends GET /token",
     },
     "Survey": {
         "after the install": f"(install|resume): the mirror sends HEAD {_MANIFEST}",
@@ -40,7 +39,7 @@ ROWS = {
         "own login": f"outage: a test pull sends ((HEAD|GET) {_MANIFEST}|(GET|POST) /token) with a login",
     },
     "Repeat": {
-        "refuses": f"(import|outage|slow peer): containerd (repeats .*|adds GET {_BLOB} bytes=[1-9].*)",
+        "refuses": f"(outage|slow peer): containerd (repeats .*|adds GET {_BLOB} bytes=[1-9].*)",
     },
     "Manifest download": {"manifest": "containerd downloads only the manifest"},
     "Entries": {

@@ -36,9 +36,13 @@ class _Copies:
     warm: int = 0
     lacks_login: bool = True
     is_private: bool = True
+    pulled_tags: set[str] = field(default_factory=set)
+    """The tags that are no unshared import on some node."""
 
     def add(self, image: ReportedImage, node: str, zone: str) -> None:
         self.tags.add(image.tag)
+        if not image.is_unshared_import:
+            self.pulled_tags.add(image.tag)
         self.size = max(self.size, image.size)
         if image.is_warm:
             self.warm += 1
@@ -71,15 +75,17 @@ class _Copies:
 
 
 class ClusterCatalog:
-    """Merges the members' image lists. Memory use depends on the number of distinct images, not members."""
+    """Merges the members' image lists. Memory use depends on the number of distinct images."""
 
     def __init__(self) -> None:
         self._images: dict[tuple[str, str], _Copies] = {}
         self._current: dict[tuple[str, str], tuple[int, str]] = {}
         """By repository and tag: the version and the digest of the latest pull from the registry."""
+        self._nodes: set[str] = set()
         self.is_truncated = False
 
     def add(self, images: Iterable[ReportedImage], *, node: str, zone: str) -> None:
+        self._nodes.add(node)
         for image in images:
             key = image.repository, image.digest
             if key not in self._images:
@@ -104,6 +110,9 @@ class ClusterCatalog:
                     continue
                 if filters.allows_image(reference):
                     wanted = copies_wanted(reference)
+                    # An image that was preloaded on every node needs no sharing.
+                    needs_policy = tag not in copies.pulled_tags and copies.count < len(self._nodes)
+                    risk = "import not shared" if needs_policy else copies.risk(wanted)
                     yield {
                         "name": name,
                         "digest": digest,
@@ -113,8 +122,9 @@ class ClusterCatalog:
                         "wanted": wanted,
                         "zones": copies.zones,
                         "holders": copies.holders,
-                        "risk": self._risk_of_move(repository, tag, digest) or copies.risk(wanted),
+                        "risk": self._risk_of_move(repository, tag, digest) or risk,
                         "warm": copies.warm,
+                        "needs_policy": needs_policy,
                     }
 
     def _risk_of_move(self, repository: str, tag: str, digest: str) -> str:

@@ -62,6 +62,7 @@ class ImageInventory:
         spares: Callable[[], Iterable[Image]] = tuple,
         current: Callable[[Reference, Digest], tuple[Digest, int]] = lambda _name, digest: (digest, 0),
         uncovered_by: Callable[[Reference, Digest], ResolvePolicy | None] = lambda _name, _digest: None,
+        is_unshared_import: Callable[[Reference], bool] = lambda _name: False,
     ) -> None:
         """`spares` returns more images to list, each of which may be another version of a local tag.
 
@@ -70,6 +71,7 @@ class ImageInventory:
         """
         self._current = current
         self._uncovered_by = uncovered_by
+        self._is_unshared_import = is_unshared_import
         self._store = store
         self._filters = filters
         self._targets: dict[Reference, Digest] = {}
@@ -131,6 +133,7 @@ class ImageInventory:
             tag_version=version,
             lacks_login=uncovered_by is ResolvePolicy.LOGIN,
             is_private=uncovered_by is ResolvePolicy.PUBLIC,
+            is_unshared_import=self._is_unshared_import(name),
         )
 
     def _listed(self) -> list[tuple[Reference, Digest]]:

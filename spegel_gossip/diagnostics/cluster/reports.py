@@ -164,6 +164,9 @@ class ReportedImage(WireStruct, frozen=True):
     is_private: bool = False
     """Whether the image has the policy `public`, and the node knows of no guest that has got it."""
 
+    is_unshared_import: bool = False
+    """Whether the tag was imported or retagged, and the policy does not let other nodes pull it."""
+
 
 def milliseconds(seconds: float) -> int:
     return max(0, round(seconds * 1000))

@@ -135,6 +135,9 @@ class ClusterImageShape(TypedDict):
     warm: int
     """The number of nodes that have unpacked the image ahead of a pull."""
 
+    needs_policy: bool
+    """Whether the image is an import that some node lacks, and that its resolve policy does not share."""
+
 
 class CatalogShape(TypedDict):
     """The images in the cluster and their numbers of copies."""

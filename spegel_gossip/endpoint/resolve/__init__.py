@@ -21,5 +21,6 @@ grants        remembers the logins with which the registry has served each image
 new_logins    earns a grant for a pull that downloads nothing
 scope         serves a manifest only under the repositories that it was pulled from
 requested     remembers the name under which each blob was requested
+witness       tells a peer that sees an outage what the registry says to this node
 report        tells `doctor` about registries
 """

@@ -272,6 +272,10 @@ class Catalog:
         self.facts.publish(key, Fact(rank, image.digest))
         self.facts.publish(ranked_key, Fact(max(0, stored_at_ms)))
 
+    def is_import(self, image: ImageChanged) -> bool:
+        """Return whether a local image was imported or retagged, on this node or on the peer that sent it."""
+        return self.facts.own(_local_key(image.name, image.digest)) is not None
+
     def _is_confirmed(self, image: ImageChanged) -> bool:
         return self.facts.own(FactKey(FactKind.CONFIRMED, str(pinned(image.name, image.digest)))) is not None
 

@@ -34,10 +34,10 @@ class Scene:
     def __init__(self, lab, tokens):
         self.lab, self.registry, self.tokens = lab, lab.registry, tokens
         self.holder, self.puller, self.control = lab.nodes
-        self.repository = f"team/app{next(SEEDS)}"
+        self.host, self.repository = HOST, f"team/app{next(SEEDS)}"
 
     def name(self, tag):
-        return f"{HOST}/{self.repository}{'@' if ':' in tag else ':'}{tag}"
+        return f"{self.host}/{self.repository}{'@' if ':' in tag else ':'}{tag}"
 
     def push(self, tag, image=None):
         image = image or images.image(next(SEEDS))
@@ -104,8 +104,8 @@ class Bench(Scene):
     def make_public(self):
         self.repository = f"public/{self.repository}"
 
-    def reject_registry_on(self, node):
-        rule = f"OUTPUT -d {self.registry.namespace.address} -j REJECT".split()
+    def reject_registry_on(self, node, target="REJECT"):
+        rule = f"OUTPUT -d {self.registry.namespace.address} -j {target}".split()
         node.namespace.run("iptables", "-I", *rule)
         self._stack.callback(node.namespace.run, "iptables", "-D", *rule)
 

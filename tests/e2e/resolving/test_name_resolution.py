@@ -84,36 +84,19 @@ def test_a_private_image_needs_credentials_and_its_bytes_come_from_the_peer(scen
     assert downloads == {image.root.digest, image.manifests[0].digest}
 
 
-def publish_repository(scene):
-    """Let the mirrors learn that the repository is public, so that they believe its 404."""
-    scene.repository = f"public/{scene.repository}"
-    scene.hold("other")
-    wait_until(lambda: scene.repository in str(scene.holder.saved_facts("public")), what="the survey")
+def test_under_fallback_an_import_is_shared_only_in_an_outage_and_hides_no_pulled_image(
+    scene,
+):
+    real = scene.hold("v2")
+    scene.import_image("v2", images.image(next(SEEDS)))
+    scene.import_image("v1", imported := images.image(next(SEEDS)))
+    assert scene.compare("v1") == REFUSED
 
-
-def test_an_import_is_shared_until_the_registry_confirms_the_tag(scene):
-    imported = images.image(next(SEEDS))
-    publish_repository(scene)
-    assert pull(scene.holder, scene.name("v1"), LOGIN) == REFUSED
-    scene.import_image("v1", imported)
+    scene.registry.stop()
 
     assert pull(scene.puller, scene.name("v1")) == result(imported)
     assert pull(scene.puller, scene.name(imported.root.digest)) == result(imported)
-
-    real = scene.hold("v2")
-    scene.import_image("v2", images.image(next(SEEDS)))
-    assert scene.compare("v2") == result(real)
-
-
-def test_an_import_that_is_labelled_as_k3s_labels_it_is_shared(scene):
-    publish_repository(scene)
-    image = images.image(next(SEEDS))
-    scene.holder.containerd.ingest(image.root)
-    label = f"containerd.io/distribution.source.{HOST}={scene.repository}"
-    scene.holder.containerd.ctr("content", "label", image.root.digest, label)
-    scene.import_image("v1", image)
-
-    assert pull(scene.puller, scene.name("v1")) == result(image)
+    assert pull(scene.puller, scene.name("v2")) == result(real)
 
 
 def test_a_private_digest_is_not_served_under_a_made_up_registry(scene):

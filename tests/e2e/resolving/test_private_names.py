@@ -4,8 +4,7 @@ import time
 
 import pytest
 
-from e2e.resolving.scenes import ATTEMPTS, REFUSED, SEEDS, result
-from lab import images
+from e2e.resolving.scenes import ATTEMPTS, REFUSED, result
 from lab.containerd import BOTH
 from lab.kubelet import back_off, pull
 from lab.registry import HOST
@@ -83,33 +82,6 @@ def test_a_repository_that_has_become_private_loses_its_cover(bench):
     bench.registry.stop()
 
     assert pull(bench.puller, bench.name("v1")) == REFUSED
-
-
-@pytest.mark.parametrize("guests_get", [401, pytest.param(404, marks=pytest.mark.matrix)])
-def test_an_import_does_not_hide_the_newer_image_of_a_private_repository(bench, guests_get):
-    front = bench.front()
-    if guests_get == 404:
-        front.rule = lambda one: 404 if one.is_manifest and "probe" in one.headers["User-Agent"] else None
-    bench.start(front.url)
-    bench.import_image("v1", images.image(next(SEEDS)))
-    newer = bench.push("v1")
-
-    assert bench.compare("v1", None) == REFUSED
-    if guests_get == 401:
-        back_off()
-        assert bench.compare("v1", None) == REFUSED
-    assert bench.compare("v1") == result(newer)
-
-
-def test_an_import_of_a_private_name_is_not_served_in_an_outage(bench):
-    bench.start(bench.registry.url)
-    bench.hold("other")
-    bench.wait_surveyed()
-    bench.import_image("v1", images.image(next(SEEDS)))
-    bench.registry.stop()
-
-    assert bench.compare("v1", None) == REFUSED
-    assert "=cluster'" in bench.puller.cli("explain", bench.name("v1"))
 
 
 @pytest.mark.matrix

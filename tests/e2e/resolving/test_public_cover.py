@@ -2,8 +2,7 @@
 
 import pytest
 
-from e2e.resolving.scenes import REFUSED, SEEDS, result
-from lab import images
+from e2e.resolving.scenes import REFUSED, result
 from lab.containerd import BOTH
 from lab.kubelet import pull
 from lab.process import wait_until
@@ -123,14 +122,4 @@ def test_containerd_shows_what_is_public_where_a_probe_cannot(bench, setup):
 
     assert pull(bench.puller, bench.name("v1"), LOGIN) == REFUSED
     bench.repository = public
-    assert pull(bench.puller, bench.name("v1")) == result(image)
-
-
-@pytest.mark.parametrize("wall", ["no connection", "a firewall's page"])
-def test_an_import_is_shared_in_an_air_gap(bench, wall):
-    front = bench.front()
-    front.rule = lambda _request: 403
-    bench.start("http://127.0.0.1:1" if wall == "no connection" else front.url)
-    bench.import_image("v1", image := images.image(next(SEEDS)))
-
     assert pull(bench.puller, bench.name("v1")) == result(image)

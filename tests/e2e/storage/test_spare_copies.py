@@ -232,9 +232,9 @@ def test_spares_preserve_a_moved_tag_its_old_digest_and_an_import(lab, nodes, tm
     c.wait_members("b", "c")
     c.wait_holders(name, "b")
 
-    assert kubelet.pull(c, imported).image_id == local.blobs[0].digest
     lab.registry.stop()
     assert kubelet.pull(c, name).image_id == new.blobs[0].digest
+    assert kubelet.pull(c, imported).image_id == local.blobs[0].digest
     assert kubelet.pull(c, name.replace(":latest", f"@{old.root.digest}")).image_id == old.blobs[0].digest
 
 

@@ -32,6 +32,9 @@ def _wall_clock():
 class LoneResolver:
     def __init__(self, config=None, *, probe, endpoints_of, second_opinion, logins=None, filters=()):
         self.is_declared_down = self.is_paused = False
+        self.testimony, self.questions = [], 0
+        """What the registry tells other nodes, and how often they have been asked."""
+        self.witness_seconds = 0
         self.store, self._sources = MemoryStore(), set()
         self.store.add_blob(_IMAGE.root.head)
         self.manifests = Manifests(store=self.store, fetcher=None)
@@ -54,9 +57,15 @@ class LoneResolver:
         self.resolver = Resolver(
             catalog=catalog,
             upstreams=upstreams,
+            ask_witnesses=self._ask_witnesses,
             filters=ContentFilter.make(filters),
             config=config or RegistryConfig(),
         )
+
+    async def _ask_witnesses(self, _name, _digest):
+        self.questions += 1
+        await trio.sleep(self.witness_seconds)
+        return self.testimony
 
     async def _pull_sources(self, _digest):
         return self._sources

@@ -47,19 +47,12 @@ class Reachability:
         """Return whether the registry itself, and not only a cache, has ever responded to a node."""
         return await self.facts.lookup(FactKey(FactKind.SERVER_REACHED, registry)) is not None
 
-    async def has_served_containerd(self, registry: str) -> bool:
-        """Return whether a pull has succeeded before any probe got a response, as through a proxy."""
-        return await self._is_recorded(_containerd_key(registry))
-
     async def has_had_root(self, registry: str, host: ProbeResult) -> bool:
         return await self._is_recorded(_root_key(registry, host))
 
     def record_root(self, registry: str, check: ProbeResult) -> None:
         if check.contact >= Contact.RESPONDED:
             self.facts.publish(_root_key(registry, check), Fact(0))
-
-    def record_served_containerd(self, registry: str) -> None:
-        self.facts.publish(_containerd_key(registry), Fact(0))
 
     def record_blocked(self, registry: str, at_ms: int) -> None:
         self.facts.publish(FactKey(FactKind.PROBES_BLOCKED, registry), Fact(at_ms))
@@ -94,10 +87,6 @@ class Reachability:
         key = FactKey(FactKind.PROGRESS, registry)
         if contact > (self.facts.own(key) or Fact(0)).version:
             self.facts.publish(key, Fact(int(contact)))
-
-
-def _containerd_key(registry: str) -> FactKey:
-    return FactKey(FactKind.SERVER_REACHED, f"{registry} at containerd")
 
 
 def _root_key(registry: str, host: ProbeResult) -> FactKey:

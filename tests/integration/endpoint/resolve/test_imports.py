@@ -2,7 +2,6 @@
 
 from integration.endpoint.resolve.mirrors import ARM, DEFERRED, NAME, NEW, OLD, OUTAGE_REPORTED, SOURCE
 from integration.routing.lookup.nodes import until_true
-from spegel_gossip.endpoint.resolve.outages import shared_probes
 from spegel_gossip.interfaces.content import ImageRemoved
 from spegel_gossip.interfaces.facts import FactKey, FactKind
 from spegel_gossip.probes.results import ProbeOutcome
@@ -10,7 +9,7 @@ from spegel_gossip.probes.results import ProbeOutcome
 
 async def test_a_copy_of_an_import_is_an_import_and_a_newer_import_wins(start):
     holder, other = await start("holder"), await start("other")
-    holder.outcome = other.outcome = ProbeOutcome.NOT_FOUND
+    holder.is_declared = other.is_declared = True
     await holder.add(OLD)
     await other.eventually_resolves(OLD.root.digest)
     await other.pull(OLD)
@@ -49,20 +48,13 @@ async def test_an_import_for_another_platform_is_not_served_even_in_an_outage(st
     assert await mirror.resolve() == OUTAGE_REPORTED
 
 
-async def test_an_import_replaces_a_missed_pull_only_where_the_registry_cannot_have_the_tag(start):
+async def test_an_import_replaces_a_missed_pull_only_in_an_outage(start):
     mirror = await start()
     await mirror.add(OLD, SOURCE)
     await mirror.add(NEW)
 
     assert await mirror.resolve() == DEFERRED
-    for mirror.outcome in (ProbeOutcome.NOT_FOUND, ProbeOutcome.FAILED):
-        assert await mirror.retry() == NEW.root.digest
-
-
-async def test_an_import_is_not_served_for_lack_of_room_for_a_probe(start, monkeypatch):
-    mirror = await start()
-    mirror.outcome = ProbeOutcome.FOUND
-    await mirror.add(OLD)
-    monkeypatch.setattr(shared_probes, "MAX_PROBES", 0)
-
-    assert await mirror.resolve() == DEFERRED
+    mirror.outcome = ProbeOutcome.NOT_FOUND
+    assert await mirror.retry() == DEFERRED
+    mirror.outcome = ProbeOutcome.FAILED
+    assert await mirror.retry() == NEW.root.digest

@@ -65,7 +65,7 @@ def wire_forms(*extra):
         *extra,
     ]
     return msgpack.packb(status), msgpack.packb(
-        [["r", "t", "d", 1, True, ["p"], False, "", 0, False, False, *extra]]
+        [["r", "t", "d", 1, True, ["p"], False, "", 0, False, False, False, *extra]]
     )
 
 

@@ -30,6 +30,7 @@ FIRST = Situation(
     furthest=Contact.COMPLETED,
     has_manifest=True,
     is_proved=True,
+    is_contradicted=False,
 )
 RETRY = replace(FIRST, failed_ago=RETRY_AFTER)
 NEW_IMAGE = replace(FIRST, origin=Origin.ABSENT)
@@ -42,6 +43,11 @@ HANGING = replace(FIRST, check=STALLED, may_hang=True, furthest=Contact.RESPONDE
 DECISIONS = {
     Need.CHECK: {
         "a first attempt": FIRST,
+        "an import": IMPORT,
+        "the retry of an import by default": replace(
+            IMPORT, policy=ResolvePolicy.PUBLIC, failed_ago=RETRY_AFTER
+        ),
+        "a pulled image with a reserved name": replace(FIRST, has_reserved_name=True),
         "an old failure of a probe": replace(FIRST, earlier=ERROR),
         "a new image, even on a retry": replace(NEW_IMAGE, failed_ago=RETRY_AFTER, is_suspect=True),
         "a failure before a recovery": replace(RETRY, recovered_ago=RETRY_AFTER / 2),
@@ -50,7 +56,6 @@ DECISIONS = {
     Need.PROBE: {
         "a retry, even with blocked probes": replace(RETRY, are_probes_blocked=True),
         "a client that never retries": replace(FIRST, is_only_attempt=True),
-        "an import": IMPORT,
         "a suspect registry": replace(FIRST, is_suspect=True),
         "a failed check": replace(FIRST, check=ERROR),
         "a containerd that would hang": HANGING,
@@ -63,7 +68,6 @@ DECISIONS = {
         "an outage under login": replace(OUTAGE, policy=ResolvePolicy.LOGIN, has_manifest=None),
         "a declared outage": replace(FIRST, policy=ResolvePolicy.PUBLIC, is_declared_down=True),
         "a rate limit": replace(RATE_LIMIT, policy=ResolvePolicy.PUBLIC),
-        "an import in an outage": replace(IMPORT, policy=ResolvePolicy.PUBLIC, probe=ERROR),
     },
     Need.MANIFEST: {"an outage, before its proof": replace(OUTAGE, has_manifest=None, is_proved=None)},
     Need.PROOF: {
@@ -71,7 +75,18 @@ DECISIONS = {
         "a stalled probe": replace(FIRST, probe=STALLED, is_proved=None),
         "an import in an outage": replace(IMPORT, probe=ERROR, is_proved=None),
     },
+    Need.WITNESSES: {
+        "a proved outage": replace(OUTAGE, is_contradicted=None),
+        "a rate limit": replace(RATE_LIMIT, is_contradicted=None),
+    },
     Action.DEFER: {
+        "a contradicted rate limit": replace(RATE_LIMIT, is_contradicted=True),
+        "an import that the registry lacks": replace(
+            IMPORT, probe=NOT_FOUND, is_public=True, failed_ago=RETRY_AFTER
+        ),
+        "a reserved name under registry": replace(
+            IMPORT, policy=ResolvePolicy.REGISTRY, has_reserved_name=True
+        ),
         "the policy registry": replace(OUTAGE, policy=ResolvePolicy.REGISTRY),
         "a new image under cluster": replace(NEW_IMAGE, policy=ResolvePolicy.CLUSTER),
         "an answered check": replace(FIRST, check=DENIED),
@@ -109,9 +124,10 @@ DECISIONS = {
         "a lost manifest": replace(OUTAGE, has_manifest=False),
         "a token error on a first attempt": replace(FIRST, probe=TOKEN_ERROR),
         "a private image": replace(OUTAGE, policy=ResolvePolicy.PUBLIC, is_entitled=False),
-        "an import of a private name in an outage": replace(
-            IMPORT, policy=ResolvePolicy.PUBLIC, probe=ERROR, is_entitled=False
-        ),
+        "a contradicted outage": replace(OUTAGE, is_contradicted=True),
+        "an import in an outage": replace(IMPORT, policy=ResolvePolicy.PUBLIC, probe=ERROR, is_entitled=True),
+        "an import behind a firewall": replace(IMPORT, probe=ERROR, furthest=Contact.CONNECTED),
+        "a retag in an air gap": replace(RETAG, probe=REFUSED, furthest=Contact.NONE),
         "a step that no probe has passed": replace(FIRST, probe=ERROR, furthest=Contact.CONNECTED),
         "an import beside a token service that never worked": replace(
             IMPORT, probe=TOKEN_ERROR, furthest=Contact.RESPONDED
@@ -122,7 +138,8 @@ DECISIONS = {
     Action.SERVE_OUTAGE: {
         "a proved outage": OUTAGE,
         "a check that cannot connect": replace(FIRST, check=DROPPED),
-        "a declared outage": replace(FIRST, is_declared_down=True, is_proved=None),
+        "a declared outage": replace(FIRST, is_declared_down=True, is_proved=None, is_contradicted=None),
+        "an import under fallback": replace(IMPORT, probe=ERROR),
         "an open image": replace(OUTAGE, policy=ResolvePolicy.PUBLIC, is_entitled=True),
         "a known login": replace(OUTAGE, policy=ResolvePolicy.LOGIN, is_entitled=True),
         "a token error on a retry": replace(RETRY, probe=TOKEN_ERROR),
@@ -131,19 +148,10 @@ DECISIONS = {
     Action.SERVE_RATE_LIMIT: {"the retry of a public image": RATE_LIMIT},
     Action.SERVE_POLICY: {"the policy cluster": replace(FIRST, policy=ResolvePolicy.CLUSTER)},
     Action.SERVE_IMPORT: {
-        "an import in an outage under fallback": replace(IMPORT, probe=ERROR),
-        "a retag that a public repository lacks": replace(RETAG, probe=NOT_FOUND, is_public=True),
-        "an import that the pod could not find either": replace(
-            IMPORT,
-            policy=ResolvePolicy.PUBLIC,
-            probe=NOT_FOUND,
-            failed_ago=RETRY_AFTER,
-            failed_beside=Probed.ANSWER,
+        "an import with a reserved name": replace(
+            IMPORT, policy=ResolvePolicy.PUBLIC, has_reserved_name=True
         ),
-        "an import behind an air gap's firewall": replace(
-            IMPORT, policy=ResolvePolicy.PUBLIC, probe=ERROR, furthest=Contact.CONNECTED
-        ),
-        "a retag in an air gap": replace(RETAG, probe=REFUSED, furthest=Contact.NONE),
+        "a retag with a reserved name": replace(RETAG, policy=ResolvePolicy.LOGIN, has_reserved_name=True),
     },
 }
 

@@ -25,6 +25,7 @@ from unit.endpoint.resolve.scripted import (
     FOUND,
     MANIFEST_ERROR,
     NOT_FOUND,
+    REFUSED,
     REGISTRY,
     SILENT,
     THROTTLED,
@@ -228,3 +229,60 @@ async def test_a_pull_after_a_stored_or_forgotten_download_is_no_retry(node):
     await node.retry()
 
     assert ProbeKind.MANIFEST not in node.sent
+
+
+def stop(node):
+    node.result = REFUSED
+
+
+def declare(node):
+    node.is_declared_down = True
+
+
+def fail_downloads(node):
+    node.downloads = repeat(MANIFEST_ERROR)
+
+
+def limit_downloads(node):
+    node.downloads = repeat(THROTTLED)
+
+
+@pytest.mark.parametrize("outage", [stop, declare, fail_downloads, limit_downloads])
+@pytest.mark.parametrize(
+    ("download", "sender"), [(BLOCKED, "registry"), (NOT_FOUND, "peer")], ids=["412", "404"]
+)
+async def test_a_block_that_a_retry_has_met_outlasts_the_registry(start, outage, download, sender):
+    node = start(FOUND, download, can_redirect=False)
+    await node.pull()
+    await node.retry()
+    await node.observe(changed(FOUND, digest=ROOT))  # The name still resolves.
+
+    outage(node)
+
+    assert [await node.retry(), await node.retry()][-1] == sender
+
+
+@pytest.mark.parametrize("seen_by", ["a probe", "containerd"])
+async def test_a_download_from_the_registry_lifts_a_block(node, seen_by):
+    await node.pull()
+    await node.retry()
+    node.downloads = repeat(FOUND)
+
+    if seen_by == "containerd":
+        await trio.sleep(ATTEMPT_MEMORY)
+    await node.retry()
+    if seen_by == "containerd":
+        await node.manifest_downloads.on_content(BlobAdded(ROOT, 1))
+    stop(node)
+
+    assert await node.retry() == "peer"
+
+
+async def test_a_login_that_passes_a_block_for_guests_does_not_lift_it(node):
+    await node.pull()
+    await node.retry()
+
+    await node.manifest_downloads.on_content(BlobAdded(ROOT, 1))
+    stop(node)
+
+    assert await node.retry() == "registry"

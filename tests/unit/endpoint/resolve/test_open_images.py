@@ -186,63 +186,63 @@ async def test_a_pod_without_a_secret_gets_a_private_image_only_under_fallback(
     assert await node.attempts(3) == [is_covered] * 3
 
 
-SHORT_NAME = Reference.parse("docker.io/library/app:dev")
-HUB = replace(SERVER, url="https://registry-1.docker.io/v2")
-HUB_REFUSES = changed(DENIED, endpoint=HUB, is_from_docker_hub=True)
+@pytest.mark.parametrize("policy", ["public", "login"])
+@pytest.mark.parametrize("now", [FOUND, DENIED, NOT_FOUND, REFUSED, BLOCK_PAGE, ERROR])
+@pytest.mark.parametrize("earlier", [None, FOUND])
+async def test_no_response_of_the_registry_shares_an_import(start, policy, earlier, now):
+    node = start(policy=policy, is_reached=False)
+    await node.import_image(APP)
+    if earlier:  # Even the same image is public under another tag.
+        await node.observe(changed(earlier, digest=ROOT), replace(APP, tag="other"))
+    node.result = now
+    assert node.resolver.unshared_imports() == {APP: False}
+
+    assert await node.attempts(2, is_pulled=False) == [False, False]
+    assert node.resolver.unshared_imports() == {APP: True}
+    node.is_declared_down = True
+    assert not await node.is_resolved_by_cluster(APP)
 
 
 @pytest.mark.parametrize(
-    ("name", "endpoints", "earlier", "now", "served"),
+    ("name", "policy", "is_shared"),
     [
-        (APP, [SERVER], None, FOUND, [False, False]),
-        (APP, [SERVER], None, DENIED, [False, False]),
-        (APP, [SERVER], None, NOT_FOUND, [False, True]),
-        (APP, [SERVER], FOUND, NOT_FOUND, [True, True]),
-        (APP, [SERVER], None, REFUSED, [True, True]),
-        (APP, [SERVER], None, BLOCK_PAGE, [True, True]),
-        (APP, [SERVER], None, ERROR, [True, True]),
-        (APP, [SERVER], DENIED, REFUSED, [False, False]),
-        (APP, [SERVER], FOUND, REFUSED, [True, True]),
-        (SHORT_NAME, [HUB], None, HUB_REFUSES, [True, True]),
-        (SHORT_NAME, [CACHE, HUB], None, HUB_REFUSES, [False, True]),
-        (SHORT_NAME, [HUB], HUB_REFUSES, changed(REFUSED, endpoint=HUB), [True, True]),
-        (replace(SHORT_NAME, repository="me/app"), [HUB], None, HUB_REFUSES, [False, False]),
+        ("cluster.invalid/app:latest", "public", True),
+        ("a.b.invalid/team/app:v1", "login", True),
+        ("cluster.invalid/app:v1", "fallback", True),
+        ("cluster.invalid/app:v1", "registry", False),
+        ("spare.invalid/app:v1", "public", False),
+        ("localhost/app:v1", "public", False),
+        ("cluster.invalid.example/app:v1", "public", False),
+        ("registry.test/x.invalid/app:v1", "public", False),
     ],
 )
-async def test_an_import_is_served_only_if_no_registry_claims_its_name(
-    start, name, endpoints, earlier, now, served
-):
-    node = start(policy="public", is_reached=False)
-    node.endpoints = endpoints
+async def test_an_import_with_a_reserved_name_is_shared_without_a_probe(start, name, policy, is_shared):
+    node, name = start(policy=policy), Reference.parse(name)
     await node.import_image(name)
-    if earlier:
-        await node.observe(changed(earlier, digest=LAYER), replace(name, tag="other"))
-    node.result = now
 
-    assert await node.attempts(2, name, is_pulled=False) == served
+    assert await node.is_resolved_by_cluster(name) == is_shared
+    if is_shared:
+        assert await node.is_resolved_by_cluster(pinned(name, ROOT))
+        assert (node.sent, node.questions, node.resolver.unshared_imports()) == ([], 0, {})
 
 
-@pytest.mark.parametrize("wall", [REFUSED, ERROR, BLOCK_PAGE], ids=["refused", "503", "block page"])
-@pytest.mark.parametrize("is_declared_down", [False, True])
-async def test_a_registry_that_only_containerd_reaches_keeps_its_names(start, wall, is_declared_down):
-    node = start(policy="public", is_reached=False)
+async def test_a_reserved_name_opens_no_image_that_was_pulled(start):
+    node, mapped = start(policy="public"), Reference.parse("mapped.invalid/app:v1")
+    node.hold(APP)
+    assert not await node.is_resolved_by_cluster(pinned(mapped, ROOT))
+
+    assert await node.attempts(2, mapped) == [False, False]
+
+
+async def test_a_public_image_keeps_its_cover_if_a_node_has_also_imported_it(start):
+    node = start(policy="public")
     await node.import_image(APP)
-    await node.observe(wall, WEB)
-    node.upstreams.pull_succeeded(
-        WEB, resolved_at_ms=node.catalog.cluster_ms(), could_connect=wall is not REFUSED
-    )
-    node.is_declared_down = is_declared_down
+    node.catalog.publish_estimate(APP, ROOT, 1)
+    await node.observe(changed(FOUND, digest=ROOT))
+    node.result = REFUSED
 
-    assert await node.attempts(2, is_pulled=False) == [False, False]
-
-
-@pytest.mark.parametrize(("is_reached", "is_served"), [(False, True), (True, False)])
-async def test_a_declared_outage_keeps_the_imports_of_an_air_gap(start, is_reached, is_served):
-    node = start(policy="public", is_reached=is_reached)
-    await node.import_image(APP)
-    node.is_declared_down = True
-
-    assert await node.is_resolved_by_cluster(APP) == is_served
+    assert await node.is_resolved_by_cluster(APP)
+    assert await node.is_resolved_by_cluster(pinned(APP, ROOT))
 
 
 ROTATED, WRONG = (LoginIdentity(one, PullLogin("team", one)) for one in ("rotated", "wrong"))
