@@ -18,6 +18,7 @@ from installer.disk import floor_options, longhorn_options, without_raised_floor
 from installer.dry_run import check_admission, skipping_if_forbidden
 from installer.image import build_image, parse_repository, push_image
 from installer.image_values import image_options, pull_repository
+from installer.imports import print_unshared_imports
 from installer.naming import name_options
 from installer.new_nodes import check_new_nodes, check_node_pools, print_new_nodes
 from installer.nodes import (
@@ -176,6 +177,7 @@ def install(
     step("spegel-gossip is installed")
     print_next_steps(context)
     print_new_nodes(cluster, release)
+    print_unshared_imports(cluster)
 
 
 def _read_cluster(cluster: Cluster, *, is_dry_run: bool) -> tuple[list[Node] | None, dict[str, Any] | None]:

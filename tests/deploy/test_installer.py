@@ -21,6 +21,7 @@ from installer.__main__ import install
 from installer.check import fails_only_on, print_next_steps
 from installer.cluster import Cluster
 from installer.image import merge_archives, parse_repository
+from installer.imports import import_advice
 from installer.nodes import (
     CONTROL_PLANE_LABEL,
     PLATFORMS,
@@ -111,6 +112,17 @@ def test_an_invalid_repository_is_rejected_before_anything_runs(given):
 def test_an_unreachable_node_is_named(capsys):
     assert supported_nodes([node(ready="Unknown")])
     assert "n1 is not ready" in capsys.readouterr().err
+
+
+def test_the_step_for_an_air_gap_is_named_only_if_an_import_needs_a_policy():
+    pulled, imported = {"name": "a.test/web:v1"}, {"name": "a.test/app:v1", "needs_policy": True}
+    assert import_advice({"images": [pulled]}) == []
+
+    first, *_, resolve, tag = import_advice({"images": [pulled, imported]})
+
+    assert first.endswith(": a.test/app:v1")
+    assert shlex.split(resolve) == ["--set-json", 'spegelGossip.resolvePolicies=[".*=cluster"]']
+    assert shlex.split(tag) == ["--set-json", 'spegelGossip.tagPolicies=[":latest$=cluster"]']
 
 
 def test_the_last_lines_install_the_plugin_and_keep_the_chosen_context(capsys, monkeypatch):
