@@ -21,6 +21,7 @@ from simulation.scenario import (
     NodeFault,
     Partition,
     Push,
+    RegistryFault,
     Remove,
 )
 from simulation.timing import INSTANT, LATER_FAULT, Timing, bound
@@ -43,9 +44,6 @@ SPREAD_SECONDS = 2
 
 TIMEOUT_MEMORY = 8.5
 """Seconds for which the cluster may resolve names after connections have timed out."""
-
-PROBE_HESITATION = 1.5
-"""If each response takes this many seconds, a probe cannot find out whether a registry has an image."""
 
 CHECK_MEMORY = 10
 """Seconds for which a mirror relies on a good check of a registry."""
@@ -81,9 +79,13 @@ def findings_of(verdict, catalog, judge):
     yield from judge_counted_downloads(verdict)
 
 
-def _policy_of(name, rule):
-    pattern, _, policy = rule.rpartition("=")
-    return policy if pattern and re.search(pattern, name) else "public"
+def _policy_of(name, settings):
+    def matching(setting):
+        pattern, _, policy = settings.get(setting, "").rpartition("=")
+        return policy if pattern and re.search(pattern, name) else None
+
+    policy = matching("resolve-policy") or "public"
+    return (matching("tag-policy") or policy) if policy in {"public", "fallback"} else policy
 
 
 class _Judge:
@@ -92,7 +94,7 @@ class _Judge:
         self._pull = pull = self._scenario.events[position]
         self._control, self._attempts = verdict.control.pulls[position], verdict.mirrored.pulls[position]
         self._settings = dict(self._scenario.settings)
-        self._policy = _policy_of(pull.name, self._settings.get("resolve-policy", ""))
+        self._policy = _policy_of(pull.name, self._settings)
         self._registry = pull.registry
         pushes = [*(Push(-math.inf, image) for image in self._scenario.images), *self._scenario.all(Push)]
         pushes = sorted((one for one in pushes if one.image.name == pull.name), key=lambda one: one.at)
@@ -167,28 +169,28 @@ class _Judge:
             return None
         if self._policy == "registry":
             return "the cluster resolved the name against the policy"
-        is_in_doubt = any(overlap(one, self._pull.at, attempt.ended_at) for one in self._registry_faults)
-        is_in_doubt |= any(
-            one.host == self._registry and one.hesitation >= PROBE_HESITATION
-            for one in self._scenario.registries
-        )
-        is_hidden = self._is_private and self._scenario.registry(self._registry).refuses_guests_with == 404
-        is_in_doubt |= is_hidden and not any(
-            one.digest
-            and not one.is_resolved_by_mirror
-            and one.ended_at + SPREAD_SECONDS < attempt.started_at
-            for _, one in self._attempts_of_name()
-        )
         if any(digest == attempt.digest for _, digest in self._imports):
-            is_pushed = self._digests_between(attempt.started_at, attempt.started_at)
-            if is_pushed and self._is_allowed and not (is_in_doubt or self._may_resolve(attempt)):
-                return "it gets an import, although the registry has the name"
+            is_covered = self._policy in {"cluster", "fallback"} and self._may_resolve(attempt)
+            if not (is_covered or self._registry.endswith(".invalid")):
+                return "it gets an import that its policy does not share"
             return self._older_import(attempt)
         if attempt.digest not in {digest for _, digest in self._versions}:
             return "it gets an image that never had this name"
         if not self._may_resolve(attempt):
             return "it gets an old image" if self._is_allowed else "it succeeds without a login"
+        if self._has_witnesses(attempt):
+            return "it gets an old image, although other nodes reach the registry"
         return self._rollback(attempt)
+
+    def _has_witnesses(self, attempt):
+        """Return whether only this node has a fault, and every other node can see that the tag has moved."""
+        scenario, registry = self._scenario, self._scenario.registry(self._registry)
+        if self._policy == "cluster" or self._is_private or scenario.all(DeclareOutage, NodeFault, Partition):
+            return False
+        is_plain = not (registry.caches or registry.drops_probes or registry.hesitation)
+        has_settled = not any(attempt.started_at - SPREAD_SECONDS < at for at, _ in self._versions)
+        is_alone = all(one.node == self._pull.node for one in scenario.all(RegistryFault))
+        return len(scenario.nodes) > 1 and is_plain and has_settled and is_alone
 
     def _foreign_layer(self):
         """containerd gives a pull any layer that its node has. Only then may the layer spread."""
@@ -203,17 +205,28 @@ class _Judge:
         return "it gets a layer that only another repository has"
 
     def _may_escape_block(self, attempt):
-        """A block does not apply to a spare, to an image that the node has, or in an outage."""
+        """A block does not apply to a spare, to an image that the node has, or in an early outage."""
         on_node = [one for pull, one in self._attempts_of_name() if pull.node == self._pull.node]
         is_on_node = any(one.digest and one.started_at < attempt.started_at for one in on_node)
         if is_on_node or "min-copies" in self._settings:
             return True
+        if self._policy != "cluster" and self._is_block_known():
+            return False
         is_limited = any(
             one.kind == 429 and one.requests in {"all", "manifests", "downloads", "digests"}
             for one in self._registry_faults
             if overlap(one, attempt.started_at, attempt.ended_at)
         )
         return self._policy != "registry" and (is_limited or self._may_resolve(attempt))
+
+    def _is_block_known(self):
+        """Return whether this pull's first retry has met the block of a public image before any fault."""
+        scenario = self._scenario
+        faults = scenario.all(RegistryFault, DeclareOutage, NodeFault, Partition)
+        retry, *_ = self._attempts[1:] or self._attempts
+        is_visible = not (self._is_private or scenario.registry(self._registry).drops_probes)
+        is_blocked = retry is not self._attempts[0] and retry.error in {"status 403", "status 412"}
+        return is_visible and is_blocked and all(retry.ended_at < one.at for one in faults)
 
     def _digests_between(self, start, end):
         ends = [at for at, _ in self._versions[1:]] + [math.inf]

@@ -52,6 +52,19 @@ blocked_images = Scenario(
     )
 )
 
+latest_word = Scenario(
+    (
+        Story((Change("tag moves"), *_failing(Fault("refused")), *_failing(Fault(503))), access="public"),
+        Story(_failing(Fault("refused"), is_retried=True), access="public"),
+        Story(
+            (*_failing(Fault(412, "platform"), is_retried=True), *_failing(Fault(503), is_retried=True)),
+            access="public",
+            has_index=True,
+        ),
+    )
+)
+"""The peer keeps its route, so only the current image has cover. A block outlasts the registry."""
+
 lost_storage = Scenario(
     tuple(
         Story(_failing(Fault(status, "digests"), is_retried=True), has_index=True, access=access)

@@ -248,7 +248,7 @@ def cover_promised_by(attempt):
     is_held = wanted and wanted in {situation.at_peer, situation.on_node}
     if situation.mirror != "up" or not is_held or not is_visible:
         return None
-    if len(attempt.pull.faults) != 1 or not faults:
+    if len(attempt.pull.faults) != 1 or not faults or is_withdrawn(attempt):
         return None
     if faults[0].step == "digests":
         is_plain = story.access in {"open", "public"} and story.cache == "none" and not story.has_headers
@@ -292,6 +292,13 @@ def cover_promised_by(attempt):
         fault.step == "all" and not fault.repository and fault.response != 429 and story.cache == "none"
     )
     return 0 if is_plain and situation.began_at - situation.ended_at > CHECK_INTERVAL else 1
+
+
+def is_withdrawn(attempt):
+    """Whether the registry has shown a mirror that the held image is blocked, or that its tag has moved."""
+    situation, is_by_digest = attempt.situation, attempt.pull.by_digest
+    wanted = situation.current if is_by_digest else situation.confirmed
+    return wanted is not None and wanted in {situation.blocked, None if is_by_digest else situation.outdated}
 
 
 def _does_policy_cover(attempt):

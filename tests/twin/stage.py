@@ -42,6 +42,7 @@ class Stage:
         self.at_peer = set()
         """The repositories whose images the peer has."""
 
+        self._noted, self._blocked_manifest = 0, ""
         self._blocks = {twins.plain: {}, twins.mirrored: {}}
         self.write_files()
         if story.in_etc_hosts:
@@ -94,8 +95,25 @@ class Stage:
         opened = {(image_id(image), GUEST) for image in self.registry.served_to_guests}
         self.update(served=self.situation.served | opened)
         self.update(denied=self._denied_to_probes())
+        for request in self.registry.requests[self._noted :]:
+            self._noted += 1
+            if request.repository == REPOSITORY:
+                self._note_latest_word(request)
         plain = (one for one in self.registry.requests if one.node == "plain")
         self.update(secrets=frozenset((kind, one.role, one.scheme) for one in plain for kind in one.secrets))
+
+    def _note_latest_word(self, request):
+        situation = self.situation
+        if request.node == "peer" and request.is_probe and (request.reference, request.status) == (TAG, 200):
+            if situation.confirmed != situation.current:
+                self.update(outdated=situation.confirmed)
+        elif request.node == "mirrored" and request.step == "manifest":
+            is_sent = request.status == 200 and not request.met_fault and situation.mirror == "up"
+            if request.is_probe and request.status in {403, 412}:
+                self._blocked_manifest = request.reference
+                self.update(blocked=situation.current)
+            elif is_sent and request.reference == self._blocked_manifest:
+                self.update(blocked=None)
 
     def _denied_to_probes(self):
         statuses = {

@@ -100,6 +100,7 @@ def test_known_faults_stay_fixed(version, name):
         (NEWEST, "private_images"),
         (NEWEST, "private_addresses"),
         matrix(OLDEST, "private_images"),
+        *(matrix(version, "latest_word") for version in (NEWEST, OLDEST)),
         *(matrix(NEWEST, name) for name in ("outages", "moved_registries", "outages_with_more_hosts")),
     ],
 )
