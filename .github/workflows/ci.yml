@@ -1,5 +1,5 @@
 # Runs scripts/test ci, and scripts/test all once a week. Only the weekly run tries the newest release of every Python
-# package, in its step newest-packages.
+# package and of containerd, in its steps newest-packages and newest-containerd.
 #
 # No test runs this file on GitHub (docs/support.md).
 name: ci

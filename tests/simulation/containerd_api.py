@@ -127,7 +127,8 @@ class Channel:
     def unary_stream(self, path, **_codecs):
         return partial(self._stream, path)
 
-    stream_stream = unary_stream
+    def stream_stream(self, path, **_codecs):
+        return self._start_pull if ".streaming." in path else self.unary_stream(path)
 
     def _call(self, path, request, timeout=None, metadata=()):
         call = _Call(self, timeout, metadata)
@@ -152,6 +153,7 @@ class Channel:
         plugins = {
             "content": {"root": self.containerd.directory},
             "snapshotter": {"root": self.containerd.snapshot_directory},
+            "transfer": {"destination_policy": "enforce"} if self.containerd.has_destination_policy else {},
         }
         found = [exports for kind, exports in plugins.items() if f".{kind}.v1" in request.filters[0]]
         return introspection_pb2.PluginsResponse(

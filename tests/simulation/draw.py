@@ -18,7 +18,16 @@ from simulation.rollouts import (
     ThinUplink,
     measuring_pulls,
 )
-from simulation.scenario import Cache, Image, Pull, Registry, RegistryFault, Site, layers
+from simulation.scenario import (
+    WITH_DESTINATION_POLICY,
+    Cache,
+    Image,
+    Pull,
+    Registry,
+    RegistryFault,
+    Site,
+    layers,
+)
 
 RARE_ROLLOUTS = {6: BusyHerd, 10: SlowHolder, 12: FarHerd, 14: ThinUplink, 16: SlowLeaseHolder, 18: OneBinary}
 """By the seed's remainder after division by 20."""
@@ -32,6 +41,7 @@ DOCKER_HUB_CHANCE = 1 / 2
 EARLY_FAULT_CHANCE = 1 / 4
 QUEUES_CHANCE = 1 / 3
 TENANT_CHANCE = 1 / 3
+POLICY_CHANCE = 2 / 3
 
 
 def draw(seed, sites_chance=SITES_CHANCE, far_chance=FAR_CHANCE):
@@ -49,7 +59,19 @@ def draw(seed, sites_chance=SITES_CHANCE, far_chance=FAR_CHANCE):
         scenario = TinyLayers(f"tiny {seed}").add_to(scenario)
     scenario = Hosting(f"far {seed}").move_registries(scenario, far_chance)
     scenario = Queues(f"queues {seed}").add_to(scenario)
+    scenario = DestinationPolicy(f"policy {seed}").add_to(scenario)
     return Geography(f"sites {seed}").spread(scenario, sites_chance)
+
+
+class DestinationPolicy(Dice):
+    """Makes containerd's destination policy, and not a `dial_timeout`, the reason against redirects."""
+
+    def add_to(self, scenario):
+        if scenario.can_redirect or not self._chance(POLICY_CHANCE):
+            return scenario
+        return replace(
+            scenario, nodes=tuple(replace(one, containerd=WITH_DESTINATION_POLICY) for one in scenario.nodes)
+        )
 
 
 class BlockedImage(Dice):

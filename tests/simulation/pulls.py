@@ -13,7 +13,7 @@ import trio
 
 from simulation.content import DigestMismatchError, Record, chain_of
 from simulation.messages import Connection, Request, UnexpectedEofError
-from simulation.network import MBIT, MemoryEnd
+from simulation.network import LOOPBACK, MBIT, MemoryEnd
 from simulation.registry import INDEX, LOGIN, MANIFEST
 from simulation.scenario import Node
 from spegel_gossip.admission.entry import COOKIE
@@ -172,12 +172,13 @@ class _Pull:
         for connection in itertools.chain(*self._idle.values()):
             connection.end.close()
         self._idle.clear()
-        self._tokens.clear()
 
     async def run(self, on_resolved):
         containerd = self._containerd
         built = containerd.catalog.parse(await self._resolve(on_resolved))
-        self._disconnect()  # The downloads get a new HTTP client.
+        self._tokens.clear()
+        if not containerd.has_destination_policy:
+            self._disconnect()  # The downloads get a new HTTP client.
         if built.index:
             await self._fetch(built.index, "index")
         await self._fetch(built.manifest, "manifest")
@@ -331,7 +332,8 @@ class _Pull:
         self._log.paths.add(path)
         what = f"{method} {self._containerd.catalog.labels.get(path.partition('/')[2], self._tag)}"
         what += f" from byte {offset}" * bool(offset)
-        headers = {"accept": f"{MANIFEST}, {INDEX}, */*"} | ({"range": f"bytes={offset}-"} if offset else {})
+        accepted = f"{MANIFEST}, {INDEX}" if method == "HEAD" else MANIFEST
+        headers = {"accept": f"{accepted}, */*"} | ({"range": f"bytes={offset}-"} if offset else {})
         while True:
             try:
                 response, connection, source = await self._follow(host, method, target, headers, what, read)
@@ -365,6 +367,7 @@ class _Pull:
 
     async def _follow(self, host, method, target, headers, what, read):
         """Send one request, and follow its redirects."""
+        stays_on_loopback = self._containerd.has_destination_policy and host[0] == LOOPBACK
         while True:
             role = {self._hosts[-1]: "registry", self._puller.mirror: "mirror"}.get(host)
             role = role or ("cache" if host in self._hosts else "CDN")
@@ -381,7 +384,9 @@ class _Pull:
                 read.end()
             url = urlsplit(response.headers["location"])
             if url.scheme != "http":
-                raise PullError(f"failed to do request: {url.geturl()}")
+                raise PullError(f"failed to do request: {response.headers['location']}")
+            if stays_on_loopback and url.hostname != LOOPBACK:
+                raise PullError("failed to do request: destination policy: callscreen: blocked")
             headers = headers | {"referer": f"http://{host[0]}{target}"}
             host, target = (url.hostname, url.port or 80), url._replace(scheme="", netloc="").geturl()
 

@@ -18,6 +18,9 @@ MB = 1_000_000
 DAY = 86_400
 REGISTRY = "registry.test"
 
+WITH_DESTINATION_POLICY = "2.4.4"
+"""This containerd forbids the mirror's redirects, because every registry here is private and in clear."""
+
 
 class _Value:
     def __repr__(self):

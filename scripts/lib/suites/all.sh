@@ -17,6 +17,7 @@ define_step lint "$suite lint"
 define_step fast "$suite fast -m ''"
 define_step clusters "$suite clusters -m '' --timeout 1800"
 define_step newest-packages "$suite newest-packages"
+define_step newest-containerd "$suite newest-containerd"
 for version in debian 1.7.36 2.0.15 2.1.9 2.2.10 2.3.9 2.4.4; do
     build="$make containerd $version"
     [ $version != debian ] || build=true

@@ -128,7 +128,7 @@ def result_of_content(host: FailedHost, media_type: str) -> Result:
             return Result.RESOLVED
         return Result.SERVED if media_type in MANIFESTS else Result.UNCLEAR
     if not host.is_asked_for_content:
-        return Result.WEB_PAGE
+        return Result.UNCLEAR if media_type in MANIFESTS else Result.WEB_PAGE
     is_page = host.failure.login is not None and media_type == "text/html"
     return Result.WEB_PAGE if is_page else Result.ANSWERED
 

@@ -149,10 +149,11 @@ class _Pull:
             self.end(result_of_error(self.host, chain, loses_settings=self.loses_headers))
 
     def _is_about_another_host(self, error: ErrorChain, mirror_port: int) -> bool:
-        # A status comes with the URL from before the redirect on some releases.
-        if not error.status and any(f":{mirror_port}/" in url for url in error.requests):
+        # containerd 1.x reports a redirected request's status with the mirror's URL.
+        is_hosts_status = error.status and self.redirects
+        if not is_hosts_status and any(f":{mirror_port}/" in url for url in error.requests):
             return True
-        others = [] if self.route is Route.ALONE else [urlsplit(one.url) for one in self.host.others]
+        others = [urlsplit(one.url) for one in self.host.others]
         return any(
             f"//{other.netloc}{other.path}/" in url or url == f"//{other.netloc}/"
             for other in others

@@ -1,10 +1,11 @@
 """The simulation's containerd makes the same requests as a real one, and its pulls end the same way."""
 
 import itertools
+import socket
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
@@ -21,6 +22,9 @@ from simulation.network import HOST as CURRENT_HOST
 from simulation.network import LOOPBACK, Host, Link, Network
 from simulation.pulls import Puller, PullError
 from simulation.registry import MANIFEST, Catalog
+from spegel_gossip.pullpath.containerd_config.checks import has_destination_policy
+from spegel_gossip.stores.containerd.config import ContainerdConfig
+from spegel_gossip.stores.containerd.service import ContainerdService
 
 CONTAINERD_VERSIONS = (OLDEST, NEWEST)
 NODES = 1
@@ -101,15 +105,16 @@ class Script:
             self.before_first_response = sorted(one[0] for one in self.requests)
 
 
-def pull_with_model(script, version):
+def pull_with_model(script, version, *, has_policy, is_on_loopback):
     clock, catalog, results = Clock(), Catalog(), []
     catalog.blobs, catalog.labels = script.blobs, dict.fromkeys(script.blobs, "blob")
     network = Network(clock)
     node, registry = (Host(ip, Link(1000), Link(1000), 0.0001) for ip in ("10.0.0.1", "10.0.0.2"))
     network.names[HOST] = registry
-    puller = Puller(
-        Containerd(version, catalog, clock.current_time), network, (LOOPBACK, 1), lambda _text: None
-    )
+    network.hosts[node.ip] = node
+    containerd = Containerd(version, catalog, clock.current_time)
+    containerd.has_destination_policy = has_policy
+    puller = Puller(containerd, network, (LOOPBACK if is_on_loopback else node.ip, 1), lambda _text: None)
 
     def handler(host):
         async def respond(request, _client):
@@ -144,11 +149,13 @@ def pull_with_model(script, version):
 class Server(ThreadingHTTPServer):
     block_on_close = False
 
-    def __init__(self, namespace, host, script):
+    def __init__(self, namespace, address, host, script):
         super().__init__(("", 0), Handler, bind_and_activate=False)
         self.socket.close()
-        self.socket, self.host, self.script = namespace.listen(0), host, script
-        self.url = f"http://{namespace.address}:{self.socket.getsockname()[1]}"
+        with namespace.entered():
+            self.socket = socket.create_server((address, 0))
+        self.host, self.script = host, script
+        self.url = f"http://{address}:{self.socket.getsockname()[1]}"
         threading.Thread(target=self.serve_forever, args=(0.02,), daemon=True).start()
 
 
@@ -177,10 +184,14 @@ class Handler(BaseHTTPRequestHandler):
         pass
 
 
-def pull_with_containerd(script, node):
+def pull_with_containerd(script, node, *, is_on_loopback):
     with ExitStack() as stack:
         mirror, registry = (
-            stack.enter_context(Server(node.namespace, host, script)) for host in ("mirror", "registry")
+            stack.enter_context(Server(node.namespace, address, host, script))
+            for host, address in (
+                ("mirror", LOOPBACK if is_on_loopback else node.address),
+                ("registry", node.address),
+            )
         )
         script.registry_url = registry.url
         stack.callback(mirror.shutdown)
@@ -199,10 +210,13 @@ def node(shared_lab):
     return shared_lab.nodes[0]
 
 
-def run_both(node, images, **changes):
+def run_both(node, images, *, is_on_loopback=False, **changes):
     """Return the scripts of the real pull and of the model's, after checking that the pulls end alike."""
     real, model = Script(images, **changes), Script(images, **changes)
-    assert pull_with_model(model, node.containerd.build.version) == pull_with_containerd(real, node)
+    with closing(ContainerdService(ContainerdConfig(address=node.containerd.socket))) as service:
+        options = {"has_policy": has_destination_policy(service), "is_on_loopback": is_on_loopback}
+    expected = pull_with_containerd(real, node, is_on_loopback=is_on_loopback)
+    assert pull_with_model(model, node.containerd.build.version, **options) == expected
     return real, model
 
 
@@ -216,6 +230,11 @@ REQUESTS = {
     "mirror redirects the tag": {"mirror": [redirect], "subject": "tag"},
     "resumes after a redirect": {"mirror": [redirect], "registry": [cut(1_500_000), whole]},
     **{f"redirect gets {code}": {"mirror": [redirect], "registry": [status(code)]} for code in (429, 503)},
+    "mirror redirects from loopback": {
+        "mirror": [redirect],
+        "registry": [status(404)],
+        "is_on_loopback": True,
+    },
     "mirror resolves the tag": {"mirror": [whole], "subject": "tag"},
     **{f"tag gets {code}": {"mirror": [status(code)], "subject": "tag"} for code in (404, 502)},
     "resumes at the mirror": {"mirror": [cut(1_500_000), whole]},

@@ -16,6 +16,7 @@ from lab.stock_registry import SYSTEM_CAS
 from lab.tokens import LOGIN
 
 IS_STOCK = True
+DIFFERS_BY_VERSION = True
 NODES = 2
 
 
@@ -34,6 +35,11 @@ def hold(lab, nodes, repository, login=None):
     return name, image.blobs[0].digest
 
 
+def has_saved(node, kind):
+    file = node.path("/var/lib/spegel-gossip/facts.json")
+    return file.exists() and any(row[0] == kind for row in json.loads(file.read_text())["facts"])
+
+
 def causes(node, name):
     """Return the causes that `doctor IMAGE` finds, and that `why` shows in place of a hidden error."""
     findings = json.loads(node.doctor(name, "--json")[1])["findings"]
@@ -45,7 +51,7 @@ def test_a_revoked_secret_gets_no_image_from_a_healthy_registry(lab, boot, monke
     _, puller = nodes = boot(default_chart(), count=2)
     start(lab, nodes, "--resolve-policy=.=login")
     name, _ = hold(lab, nodes, "team/revoked", LOGIN)
-    wait_until(lambda: nodes[0].saved_facts("granted"), what="the secret's grant")
+    wait_until(lambda: has_saved(nodes[0], "granted"), what="the secret's grant")
     monkeypatch.setattr(lab.registry.tokens, "login", ("lab", "rotated"))
 
     assert pull(puller, name, LOGIN).image_id is None
@@ -69,7 +75,7 @@ def test_a_public_image_has_cover_although_the_pod_lacks_the_ca(lab, boot, place
     public, public_id = hold(lab, nodes, "public/app")
     private, _ = hold(lab, nodes, "team/app", LOGIN)
     puller.wait_covered(public, timeout=120)
-    wait_until(lambda: nodes[0].saved_facts("private"), what="the private image's survey", timeout=120)
+    wait_until(lambda: has_saved(nodes[0], "private"), what="the private image's survey", timeout=120)
 
     lab.registry.stop()
 
