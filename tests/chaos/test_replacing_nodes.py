@@ -14,6 +14,7 @@ def test_every_image_pulls_by_tag_after_every_node_is_replaced():
     if reason := missing_for_lab():
         not_run(reason)
     with Lab(nodes=6, containerd=NEWEST) as lab:
+        lab.write_hosts(lab.nodes, lists_mirror=False)
         kubelet.enable_cri(lab.nodes)
         live, replacements = lab.nodes[:3], lab.nodes[3:]
         lab.start_nodes(*FLAGS, nodes=live)

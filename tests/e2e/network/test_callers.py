@@ -95,6 +95,10 @@ def test_root_without_the_key_gets_only_public_images_and_learns_no_private_name
                 for path, other in zip(private, unknown, strict=True):
                     response = curl(node, f"{scheme}://{MIRROR}{path}", *pose)
                     assert (response[0], response) == (404, curl(node, f"{scheme}://{MIRROR}{other}", *pose))
+        file = str(node.hosts / "_default" / "hosts.toml")
+        key = ("--no-insecure", "--cacert", file, "--cert", file)
+        with_key = [status_of(node, f"https://{MIRROR}{private[0]}", *key, *more) for more in (COOKIE, ())]
+        assert with_key == [200, 404]
         status, body = curl(node, f"http://{MIRROR}{public[0]}", user=AS_NOBODY)
         assert (status, json.loads(body)["errors"][0]["code"]) == (403, "DENIED")
         assert status_of(node, f"http://{MIRROR}/livez", user=AS_NOBODY) == 200

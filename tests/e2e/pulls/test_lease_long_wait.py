@@ -16,6 +16,7 @@ RESPONSE_TIMEOUT = 30
 
 def test_the_reader_stays_with_the_lease_holder_and_can_still_fall_back():
     with Lab(nodes=2, containerd=NEWEST) as lab, closing(Front(lab.registry)) as front:
+        lab.write_hosts(lab.nodes, lists_mirror=False)
         herds.start(lab)
         holder, reader = lab.nodes
         image = images.image(987, [60_000_000, 500_000, 600_000])

@@ -217,6 +217,19 @@ def test_the_dashboard_streams_the_status_page_and_moves_to_another_pod(cluster,
         assert job.wait().code == 130
 
 
+def test_the_dashboard_uses_the_status_port_of_a_mirror_without_the_pages_socket(cluster, laptop, tmp_path):
+    cluster.set(environment=cluster.describe()["environment"] | {"SPEGEL_GOSSIP_STATE_DIR": str(tmp_path)})
+
+    with laptop.start("dashboard", "--port=0") as job:
+        job.wait_for("Ctrl-C")
+        [url] = re.findall(r"http://127\.0\.0\.1:\d+", job.text("stdout"))
+        with build_opener(ProxyHandler({})).open(f"{url}/livez", timeout=WAIT_TIMEOUT) as probe:
+            assert probe.status == 200
+        job.press_ctrl_c()
+
+        assert job.wait().code == 130
+
+
 def test_a_busy_port_is_reported(plugin):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         result = plugin.run("dashboard", "--port", str(taken.getsockname()[1]))
