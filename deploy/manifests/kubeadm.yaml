@@ -197,9 +197,6 @@ spec:
             - name: containerd-config
               mountPath: "/host/etc/containerd"
               readOnly: false
-            - name: docker-config
-              mountPath: /host/etc/docker
-              readOnly: true
       containers:
         - name: mirror
           image: "ghcr.io/spegel-gossip/spegel-gossip:0.20.0"
@@ -302,9 +299,6 @@ spec:
             - name: containerd-config
               mountPath: "/host/etc/containerd"
               readOnly: false
-            - name: docker-config
-              mountPath: /host/etc/docker
-              readOnly: true
             - name: content
               mountPath: "/var/lib/containerd/io.containerd.content.v1.content"
               readOnly: true
@@ -336,10 +330,6 @@ spec:
         - name: containerd-config
           hostPath:
             path: "/etc/containerd"
-            type: DirectoryOrCreate
-        - name: docker-config
-          hostPath:
-            path: /etc/docker
             type: DirectoryOrCreate
         - name: containerd
           hostPath:

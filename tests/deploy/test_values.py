@@ -155,23 +155,6 @@ def test_seed_hints_need_the_host_network_and_a_key(render: Render, value: str, 
     assert {one["name"]: one.get("value") for one in mirror["env"]}.get("SPEGEL_GOSSIP_SEED_HINT") == expected
 
 
-@pytest.mark.parametrize(
-    ("config_path", "count"),
-    [
-        ("/etc/containerd/certs.d", 0),
-        ("/etc/containerd/certs.d:/etc/docker/certs.d", 1),
-        ("/etc/docker/certs.d", 1),
-    ],
-)
-def test_a_mirror_that_writes_into_dockers_directory_can_read_its_settings(
-    render: Render, config_path: str, count: int
-) -> None:
-    objects = render("--set", f"spegelGossip.containerdRegistryConfigPath={config_path}")
-    mounts = named(objects, "DaemonSet")["spec"]["template"]["spec"]["containers"][0]["volumeMounts"]
-
-    assert [one["readOnly"] for one in mounts if one["mountPath"] == "/host/etc/docker"] == [True] * count
-
-
 def test_each_directory_of_a_list_is_mounted(render: Render) -> None:
     directories = ["/etc/containerd/certs.d", "/etc/docker/certs.d"]
     objects = render(

@@ -17,7 +17,7 @@ from lab.node import MIRROR_PORT
 from lab.process import wait_until
 
 CLUSTER = {"containerd": "2.4.4"}
-OURS = f"https://127.0.0.1:{MIRROR_PORT}"
+OURS = f"127.0.0.1:{MIRROR_PORT}"
 ORIGINAL = 'server = "https://other.lab"\n\n[host."https://cache.lab"]\ncapabilities = ["pull"]\n'
 SEEDS = itertools.count(4000)
 

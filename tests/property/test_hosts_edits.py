@@ -42,6 +42,9 @@ def test_a_host_that_is_inserted_at_any_line_survives_both_edits(original, inser
         except tomllib.TOMLDecodeError:
             continue
 
+        if hosts(inserted)[0] not in theirs:
+            continue  # A host inside a string is none to TOML.
+
         assert hosts(remove_mirror(changed, MIRROR)[0]) == theirs
         assert hosts(add(changed)) == [MIRROR, *theirs]
 

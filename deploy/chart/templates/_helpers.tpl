@@ -252,15 +252,6 @@ nothing in the image. A top-level directory such as /etc is never mounted. Takes
 {{- if and $settings.containerdMirrorAdd (eq (clean $settings.containerdRegistryConfigPath) "/etc/containerd/certs.d") }}/etc/docker/certs.d{{ end }}
 {{- end }}
 
-{{/* Docker reads its directory too. The mirror stays out of it if daemon.json has settings that an entry turns off. */}}
-{{- define "spegel-gossip.dockerDirectory" -}}
-{{- $settings := .Values.spegelGossip }}
-{{- $directories := splitList ":" $settings.containerdRegistryConfigPath }}
-{{- if and $settings.containerdMirrorAdd (ne (include "spegel-gossip.configDirectory" $settings.containerdRegistryConfigPath) "/etc/docker") }}
-{{- if or (has "/etc/docker/certs.d" $directories) (has "/etc/docker/certs.d/" $directories) }}/etc/docker{{ end }}
-{{- end }}
-{{- end }}
-
 {{/* Mounts for containerd's socket and configuration. Takes (list ROOT CONFIG_IS_WRITABLE). */}}
 {{- define "spegel-gossip.containerdMounts" -}}
 {{- $root := index . 0 }}
@@ -280,11 +271,6 @@ nothing in the image. A top-level directory such as /etc is never mounted. Takes
 {{- end }}
 {{- with include "spegel-gossip.laterDirectory" $root }}
 - name: later-hosts
-  mountPath: /host{{ . }}
-  readOnly: true
-{{- end }}
-{{- with include "spegel-gossip.dockerDirectory" $root }}
-- name: docker-config
   mountPath: /host{{ . }}
   readOnly: true
 {{- end }}
@@ -319,12 +305,6 @@ nothing in the image. A top-level directory such as /etc is never mounted. Takes
 {{- end }}
 {{- with include "spegel-gossip.laterDirectory" . }}
 - name: later-hosts
-  hostPath:
-    path: {{ . }}
-    type: DirectoryOrCreate
-{{- end }}
-{{- with include "spegel-gossip.dockerDirectory" . }}
-- name: docker-config
   hostPath:
     path: {{ . }}
     type: DirectoryOrCreate

@@ -7,6 +7,7 @@ plan         decides what to change, without I/O
 withheld     finds the folders in which an entry would do harm
 document     edits the text of one file
 entry        the mirror's table in that text
+damaged      takes an entry out that another program has changed
 certificate  makes or finds the certificate in that table
 modes        the permissions of a file that has the certificate's key
 tables       finds the TOML tables in that text

@@ -15,6 +15,7 @@ import trio
 from prometheus_client import Counter, Gauge
 
 from spegel_gossip.errors import ConfigError, Explanation
+from spegel_gossip.pullpath.hosts.document import has_markers
 from spegel_gossip.pullpath.hosts.files import (
     Change,
     HostsConfig,
@@ -24,7 +25,7 @@ from spegel_gossip.pullpath.hosts.files import (
 )
 from spegel_gossip.pullpath.hosts.link import LinkError, create_link
 from spegel_gossip.pullpath.hosts.nerdctl import visible_directories
-from spegel_gossip.pullpath.hosts.plan import ADD_OWN_ENTRY, HostsEntry, HostsState
+from spegel_gossip.pullpath.hosts.plan import ADD_OWN_ENTRY, Folder, HostsEntry, HostsState
 from spegel_gossip.pullpath.hosts.settling import NEW_FOLDER_GRACE, Settling, remaining_grace
 from spegel_gossip.pullpath.hosts.watch import POLL_INTERVAL, Watch
 from spegel_gossip.util.findings import Check, Finding, format_names
@@ -54,6 +55,9 @@ log = structlog.get_logger(__name__)
 FIREWALL_INTERVAL: Final = 5.0
 """Seconds between checks of whether the node drops connections to the mirror."""
 
+MENDING_INTERVAL: Final = 0.4
+"""The minimum seconds between repairs of damaged entries while other repairs back off."""
+
 CONFLICT_REPAIRS: Final = 5
 """How many times in a row one file is restored before warning that another program keeps changing it."""
 
@@ -80,7 +84,8 @@ class HostsKeeper:
     """Watches the hosts.toml files, and adds the mirror back when another program removes it.
 
     Two programs that undo each other's changes would loop forever. Repairs therefore back off
-    exponentially, until the files stay unchanged for a full interval.
+    exponentially, until the files stay unchanged for a full interval. A damaged entry is repaired in the
+    meantime too, because it can fail pulls, or hide the operator's settings.
 
     A paused mirror is removed from the files. So is one behind a firewall, for which containerd would wait
     30 s at every request. Pulls that have begun keep the hosts that they have read.
@@ -192,12 +197,37 @@ class HostsKeeper:
             await trio.sleep(self._config.repair_delay(repairs))
             nursery.cancel_scope.cancel()
 
+        async def mend_after_changes() -> None:
+            await changed.wait()
+            while True:
+                await trio.sleep(MENDING_INTERVAL)
+                watch.drain()
+                await run_in_thread(self._mend)
+                await watch.wait(math.inf)
+
+        async def wait_for_change() -> None:
+            await watch.wait(due_in)
+            changed.set()
+
+        changed = trio.Event()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(end_after, partial(watch.wait, due_in))
+            nursery.start_soon(end_after, wait_for_change)
+            if self._is_listed and not self._write_error:
+                nursery.start_soon(mend_after_changes)
             nursery.start_soon(end_after, self._reconfigured.wait)
             nursery.start_soon(end_after, self._wait_for_firewall_change)
             await self._requested.wait()
             nursery.cancel_scope.cancel()
+
+    def _mend(self) -> None:
+        """Update only the files that still have lines of the mirror. This call blocks."""
+        settling = Settling(is_first=False)
+
+        def is_left_alone(path: Path, folder: Folder | None) -> bool:
+            return folder is None or not has_markers(folder.content or b"") or settling.is_busy(path, folder)
+
+        with suppress(ConfigError):  # The next full pass reports it.
+            write_hosts(self._config, is_left_alone)
 
     async def _check_firewall(self) -> bool:
         return self._config.is_on_loopback and await run_in_thread(is_behind_firewall, self._config)

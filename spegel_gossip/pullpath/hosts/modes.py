@@ -1,7 +1,7 @@
 """The permissions of a hosts.toml while the mirror's key is in it.
 
 Whoever may write the file decides where containerd sends pull secrets, so the key gives those users nothing
-new. All others lose read access. A comment in the entry records the file's own mode, so that any later mirror
+new. All others lose read access. A note in the entry records the file's own mode, so that any later mirror
 can restore it.
 """
 
@@ -11,14 +11,15 @@ import os
 import re
 from typing import Final
 
-from spegel_gossip.pullpath.hosts.entry import KEY_BEGINS
+from spegel_gossip.pullpath.hosts.entry import KEY_BEGINS, MODE_KEY
 from spegel_gossip.util.permissions import Capability, has_capability
 
 FILE_MODE: Final = 0o644
 PRIVATE_FILE_MODE: Final = 0o600
 
-MODE_COMMENT: Final = "# spegel-gossip: the file had the mode"
-_NOTED_MODE: Final = re.compile(rf"{MODE_COMMENT} ([0-7]{{1,4}})\b".encode())
+_WITH_LOGIN: Final = " with a login"
+_NOTE: Final = re.compile(rf"""{MODE_KEY} *= *["']([0-7]{{1,4}})({_WITH_LOGIN})?["']""".encode())
+_LOGIN: Final = re.compile(rb"""(?i)authorization|api[-_]?key|token|password|secret|://[^/\s"']+@""")
 
 
 def restricted(mode: int) -> int:
@@ -30,10 +31,23 @@ def mode_for(content: bytes, own_mode: int) -> int:
     return restricted(own_mode) if KEY_BEGINS.encode() in content else own_mode
 
 
+def mode_note(content: bytes, own_mode: int) -> str:
+    return f"{own_mode:o}{_WITH_LOGIN if _has_login(content) else ''}"
+
+
 def own_mode(content: bytes, current: int) -> int:
-    """Return the mode that a file would have without the mirror. A later `chmod` overrides the comment."""
-    noted = int(found[1], 8) if (found := _NOTED_MODE.search(content)) else current
+    """Return the mode that a file would have without the mirror. A later `chmod` overrides the note.
+
+    `chmod 600` leaves no trace. So a file that has got a login in the meantime stays as it is.
+    """
+    if (note := _NOTE.search(content)) is None or (_has_login(content) and not note[2]):
+        return current
+    noted = int(note[1], 8)
     return noted if restricted(noted) == current else current
+
+
+def _has_login(content: bytes) -> bool:
+    return _LOGIN.search(content) is not None
 
 
 def can_hide_key(status: os.stat_result) -> bool:

@@ -24,7 +24,10 @@ class TableSpan:
     """The parts of the name in the table's header."""
 
     comment_start: int
-    """The start of the comment directly above the header, or else of the header."""
+    """The start of the comment directly above the header, or else of the header.
+
+    A commented-out setting is no part of that comment, because it may be uncommented.
+    """
 
     start: int
     end: int
@@ -48,13 +51,13 @@ def find_tables(text: str) -> list[TableSpan]:
     depth = comment_start = 0
     for found in _LINE.finditer(masked):
         line, (start, end) = found[0].strip(), found.span()
-        if line.startswith("#"):
+        if line.startswith("#") and "=" not in text[start:end]:
             continue
         # Inside an array, a line that looks like a header is a nested array.
         if depth == 0 and line.startswith("["):
             keys = tuple(_keys(text[start:end]))
             tables.append(TableSpan(keys=keys, comment_start=comment_start, start=start, end=end))
-        elif line and tables:
+        elif line and not line.startswith("#") and tables:
             tables[-1].end = end
         depth += line.count("[") - line.count("]")
         comment_start = end

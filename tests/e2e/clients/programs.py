@@ -109,10 +109,12 @@ class Docker(Client):
     namespace = "moby"
     hosts_dir = DOCKER_CERTS
 
-    _MOUNTS = 'mount -t tmpfs none /run; mount --bind "$1" /etc; unset SSL_CERT_FILE; exec dockerd'
+    _MOUNTS = (
+        'mount -t tmpfs none /run; mount --bind "$1" /etc; unset SSL_CERT_FILE; shift; exec dockerd "$@"'
+    )
 
     @contextmanager
-    def running(self, etc, **settings):
+    def running(self, etc, *flags, **settings):
         if not shutil.which("dockerd") or int(re.search(r"\d+", run("dockerd", "--version"))[0]) < 28:
             not_run("dockerd 28 or later is not on PATH (scripts/make docker)")
         node = self.node
@@ -128,7 +130,7 @@ class Docker(Client):
         # `ip netns exec` would remount /sys without the cgroups that dockerd requires.
         argv = ["nsenter", f"--net=/run/netns/{node.namespace.name}", "unshare", "--mount"]
         daemon = Process(
-            [*argv, "sh", "-ec", self._MOUNTS, "sh", str(etc)], log=node.directory / "dockerd.log"
+            [*argv, "sh", "-ec", self._MOUNTS, "sh", str(etc), *flags], log=node.directory / "dockerd.log"
         )
         try:
             wait_until(self._is_serving, what="dockerd", logs=[daemon.log], still_possible=daemon.is_running)

@@ -37,6 +37,18 @@ def test_nerdctl_keeps_the_sites_mirror_and_a_pod_that_spells_out_the_port_keeps
 
 
 @pytest.mark.matrix
+def test_nerdctl_keeps_docker_hubs_hosts_in_dockers_directory(site_node):
+    place = site_node()
+    client = Nerdctl(place.node, "2.2.2")
+    place.write(DOCKER_CERTS, "docker.io", {"hosts.toml": OFFLINE["site as server"]})
+    place.install()
+
+    client.pull(place.new_image(place.site, host="docker.io"))
+    assert not succeeds(client.pull, place.new_image(place.lab.registry, host="docker.io"))
+    assert ["could then get other images" in one for one in place.problems() if "_default" in one] == [True]
+
+
+@pytest.mark.matrix
 def test_a_default_folder_that_the_mirror_withholds_does_not_fail_the_test_pulls(site_node):
     place = site_node()
     place.write(CERTS, "other.lab", {"hosts.toml": '[host."http://127.0.0.1:1"]\n'})

@@ -294,7 +294,8 @@ def test_the_secret_of_a_pod_that_spells_out_the_port_reaches_no_plain_http_host
     assert [one for one in plain_host.requests if "+unknown" in one.headers["User-Agent"]]
 
 
-def test_beside_the_kubelet_docker_keeps_the_settings_in_daemon_json(lab, site_node, monkeypatch):
+@pytest.mark.parametrize("as_flags", [False, True], ids=["daemon.json", "flags"])
+def test_beside_the_kubelet_docker_keeps_its_registry_settings(lab, site_node, monkeypatch, as_flags):
     # On this path, containerd reads both directories.
     local_pulls = '[plugins."io.containerd.cri.v1.images"]\nuse_local_image_pull = true\n'
     monkeypatch.setattr(lab.nodes[0].containerd, "more_config", local_pulls)
@@ -308,10 +309,11 @@ def test_beside_the_kubelet_docker_keeps_the_settings_in_daemon_json(lab, site_n
         return insecure, source_of(place, client, place.new_image(place.site, host="docker.io"))
 
     def warnings():
-        return [one for one in place.problems() if "daemon.json" in one]
+        return [one for one in place.problems() if "Docker would ignore" in one]
 
     settings = {"insecure-registries": [HOST], "registry-mirrors": [f"https://{SITE}"]}
-    with client.running(place.etc, **settings):
+    flags = [f"--insecure-registry={HOST}", f"--registry-mirror=https://{SITE}"]
+    with client.running(place.etc, *flags) if as_flags else client.running(place.etc, **settings):
         place.install(hosts_dir=BOTH_DIRECTORIES)
         assert results() == (["registry"], ["site"])
         assert len(warnings()) == 1

@@ -177,7 +177,7 @@ def test_a_program_that_keeps_removing_the_mirror_can_list_it_instead(start):
     node.write(file, "# mine\n")
 
     def undo_repair():
-        if "[host." in node.path(file).read_text():
+        if "127.0.0.1" in node.path(file).read_text():
             node.write(file, "# mine\n")
         return "have it add the mirror's entry" in str(node.problems())
 

@@ -12,7 +12,7 @@ from dataclasses import replace
 import pytest
 
 from lab import images
-from lab.built import previous_release
+from lab.built import previous_mirror
 from lab.capture import capture
 from lab.containerd import BOTH
 from lab.kubelet import pull
@@ -156,7 +156,8 @@ def test_no_pull_fails_while_the_entry_comes_and_goes(lab):
         pullers = [threads.submit(errors) for _ in range(3)]
         try:
             for _ in range(40):
-                write_hosts(replace(config, certificate=new_identity(MIRROR).certificate))
+                identity = new_identity(MIRROR)
+                write_hosts(replace(config, certificate=identity.certificate + identity.key))
                 remove_hosts(config)
         finally:
             done.set()
@@ -183,7 +184,7 @@ def test_the_commands_keep_a_running_mirrors_entry_and_replace_a_dead_ones(lab):
 
 @pytest.mark.matrix
 def test_an_upgrade_and_a_rollback_after_a_kill_keep_sharing_and_leave_no_trace(lab):
-    node, previous = lab.nodes[1], {"PYTHONPATH": str(previous_release() / "site")}
+    node, previous = lab.nodes[1], previous_mirror()
     (node.hosts / HOST).mkdir()
     (file := node.hosts / HOST / "hosts.toml").write_text(original := f'server = "https://{HOST}"\n')
     lab.start_nodes(nodes=lab.nodes[:1])
@@ -192,11 +193,11 @@ def test_an_upgrade_and_a_rollback_after_a_kill_keep_sharing_and_leave_no_trace(
         node.start(seeds=[lab.nodes[0].address], environment=environment)
         node.wait_ready()
         node.wait_members("a", "b")
-        assert ("CERTIFICATE" in file.read_text()) is (environment != previous)
+        assert ("PRIVATE KEY" in file.read_text()) is (environment != previous)
         assert is_shared(lab)
         node.kill()
         assert pull(node, new_image(lab)[0], SECRET).error == ""
 
-    variable = f"PYTHONPATH={previous['PYTHONPATH']}"
-    node.namespace.run("env", variable, str(PROGRAM), "hosts", "remove", f"--hosts-dir={node.hosts}")
+    variables = [f"{name}={value}" for name, value in previous.items()]
+    node.namespace.run("env", *variables, str(PROGRAM), "hosts", "remove", f"--hosts-dir={node.hosts}")
     assert ([*node.hosts.iterdir()], file.read_text()) == ([file.parent], original)

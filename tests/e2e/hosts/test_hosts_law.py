@@ -147,7 +147,7 @@ def assert_law(lab, record, resolver, hosts, seed):
         return hosts_tried(node, record, *resolver, hosts, name)
 
     files, before = tree(hosts), tried()
-    certificate = IDENTITY.certificate if seed % 3 else ""
+    certificate = ["", IDENTITY.certificate, IDENTITY.certificate + IDENTITY.key][seed % 3]
     for port in (RECORDED_MIRROR, MIRROR_PORT, DEAD_MIRROR):
         mirror = Address("127.0.0.1", port)
         config = HostsConfig(
@@ -159,6 +159,7 @@ def assert_law(lab, record, resolver, hosts, seed):
             connection, request, *after = after
             assert connection == (port, "https" if certificate else "http"), context
             assert (request[0], request[1].startswith("/v2/team/app/"), request[2]) == (port, True, None)
+            assert request[3] == (IDENTITY.key in certificate), context
         assert after == before, context
     remove_hosts(config)
     assert tree(hosts) == files

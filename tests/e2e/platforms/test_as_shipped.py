@@ -96,16 +96,8 @@ def test_a_job_on_the_host_network_can_listen_on_pytorchs_ports(lab, boot, name)
         assert herd_copies(lab, nodes) == 1
 
 
-def test_a_ca_in_dockers_directory_keeps_working(lab, boot):
-    nodes = boot(platform_like("kubeadm", settings=LOCAL_PULLS, files=private_ca(lab, DOCKER_CERTS)), count=2)
-    lab.start_nodes(nodes=nodes)
-
-    assert herd_copies(lab, nodes, HOST) == 1
-
-
-@pytest.mark.matrix
-def test_the_pod_leaves_dockers_directory_alone_if_daemon_json_has_registry_settings(lab, boot):
-    files = private_ca(lab, DOCKER_CERTS) | {"/etc/docker/daemon.json": '{"insecure-registries": ["r.lab"]}'}
+def test_the_pod_leaves_dockers_directory_alone_and_its_ca_keeps_working(lab, boot):
+    files = private_ca(lab, DOCKER_CERTS)
     nodes = boot(platform_like("kubeadm", settings=LOCAL_PULLS, files=files), count=2)
     lab.start_nodes(nodes=nodes)
 
@@ -128,8 +120,8 @@ def test_a_configuration_file_that_the_pod_cannot_find_is_not_taken_for_the_defa
     nodes = boot(platform_like("kubeadm", settings=LOCAL_PULLS, files=files, config="/etc/own.toml"), count=2)
     lab.start_nodes(nodes=nodes)
 
-    assert herd_copies(lab, nodes, HOST) == 1
-    assert nodes[0].problems() == []
+    assert herd_copies(lab, nodes, HOST) == 2
+    assert f"copy the folders in {DOCKER_CERTS}" in str(nodes[0].problems())
 
 
 @pytest.mark.matrix
@@ -153,8 +145,7 @@ def test_containerd_is_upgraded_to_one_that_splits_the_list(lab, boot, shipped, 
 
     assert pull(nodes[0], name).image_id == image
     if shipped:
-        assert herd_copies(lab, nodes, HOST) == 1
-        assert nodes[0].problems() == []
+        assert f"copy the folders in {DOCKER_CERTS}" in str(nodes[0].problems())
     else:
         assert f"--hosts-dir {CERTS}:{DOCKER_CERTS}" in str(nodes[0].problems())
         assert "misreads" not in str(nodes[0].problems())

@@ -68,18 +68,26 @@ def test_an_operators_own_entry_survives_the_removal_of_marked_entries(tmp_path)
     assert theirs.read_text() == copied
 
 
-@pytest.mark.parametrize(("is_marked", "status"), [(False, 0), (True, 1)])
-def test_an_unparsable_file_fails_the_removal_of_marked_entries_only_if_it_has_one(
-    tmp_path, capsys, is_marked, status
-):
+@pytest.mark.parametrize("is_marked", [False, True])
+def test_an_entry_is_removed_from_an_unparsable_file(tmp_path, is_marked):
     where, file = f"--hosts-dir={tmp_path}", tmp_path / "_default" / "hosts.toml"
     run_cli(["hosts", "write", where])
-    lines = file.read_text().replace('"pull"', "pull").splitlines(keepends=True)
+    lines = file.read_text().replace('"PULL"', "PULL").splitlines(keepends=True)
     file.write_text("".join(line for line in lines if is_marked or not line.startswith("#")))
 
-    assert run_cli(["hosts", "remove", "--marked-only", where]) == status
-    assert ("may still list the mirror" in capsys.readouterr().err) == is_marked
-    assert run_cli(["hosts", "remove", where]) == 1
+    assert run_cli(["hosts", "remove", "--marked-only", where]) == 0
+    assert file.exists() is not is_marked
+    assert run_cli(["hosts", "remove", where]) == 0
+    assert is_marked or file.read_text() == ""
+
+
+def test_an_entry_that_cannot_be_removed_fails_the_removal(tmp_path, capsys):
+    (file := tmp_path / "_default" / "hosts.toml").parent.mkdir()
+    file.write_text('[host."http://127.0.0.1:21500"\n')
+
+    assert run_cli(["hosts", "remove", "--marked-only", f"--hosts-dir={tmp_path}"]) == 0
+    assert run_cli(["hosts", "remove", f"--hosts-dir={tmp_path}"]) == 1
+    assert "may still list the mirror" in capsys.readouterr().err
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file to a group that it is not in")
@@ -106,7 +114,7 @@ def test_hosts_name_the_address_by_which_containerd_reaches_the_mirror(tmp_path:
     where = ["--hosts-dir", str(tmp_path), "--registry-listen", "10.0.0.1:21500"]
     assert run_cli(["hosts", "write", *where, "--mirror-address", "127.0.0.1:5"]) == 0
 
-    assert '[host."http://127.0.0.1:5"]' in (tmp_path / "_default" / "hosts.toml").read_text()
+    assert '."http://127.0.0.1:5"]' in (tmp_path / "_default" / "hosts.toml").read_text()
 
 
 @pytest.mark.parametrize("command", ["write", "remove", "show"])

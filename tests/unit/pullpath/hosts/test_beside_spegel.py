@@ -1,6 +1,7 @@
 """Migration from Spegel as in docs/install/from-spegel.md, against a model of Spegel's changes to certs.d."""
 
 import shutil
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -65,7 +66,7 @@ def tree(root: Path) -> dict[str, bytes]:
 
 def hosts_in(config: HostsConfig, folder: str) -> list[str]:
     text = (config.hosts_dir.first / folder / "hosts.toml").read_text()
-    return [line.split("//")[1].rstrip("'\"]") for line in text.splitlines() if line.startswith("[host.")]
+    return [url.split("//")[1] for url in tomllib.loads(text)["host"]]
 
 
 def test_migrating_in_the_documented_order_loses_no_configuration(config: HostsConfig) -> None:

@@ -23,11 +23,7 @@ from spegel_gossip.swim.address import Address
 from spegel_gossip.util.textfiles import parse_toml
 
 MIRROR = "http://127.0.0.1:21500"
-OUR_TABLE = {
-    "capabilities": ["pull", "resolve"],
-    "override_path": False,
-    "header": {"Cookie": "spegel-gossip=1"},
-}
+OUR_TABLE = {"CAPABILITIES": ["PULL", "RESOLVE"], "HEADER": {"Cookie": "spegel-gossip=1"}}
 WISH = WantedMirror(mirror=MIRROR)
 HUB = RegistryUrl("https", "docker.io")
 LAN = RegistryUrl("http", "registry.lan:5000")
@@ -98,6 +94,7 @@ FILES = {
     "carriage returns": COMMENTED.replace("\n", "\r\n"),
     "a bracket in a string": 'server = """\\\n[host]\\\nhttps://a"""\n[host."http://b"]\n',
     "a table that is not of a host": 'server = "https://a"\n[header]\nx = "1"\n[host."http://b"]\n',
+    "TOML 1.1": '[host."http://b"]\nheader = {\n  x = "1",\n}\n',
     "not ASCII": '# Köln\n[host."http://köln"]\n',
 }
 
@@ -197,17 +194,26 @@ def test_a_new_file_lists_the_certificates_in_its_folder() -> None:
     assert remove_mirror(content, MIRROR) == (b"", CreatedFor.FILE)
 
 
-def test_certificates_are_listed_when_the_file_had_no_host() -> None:
-    assert tomllib.loads(put_into(SERVER_ONLY, CERTIFICATES).decode())["ca"] == ["ca.crt", "other.crt"]
+def test_certificates_are_listed_in_an_empty_file() -> None:
+    assert tomllib.loads(put_into("", CERTIFICATES).decode())["ca"] == ["ca.crt", "other.crt"]
 
 
-def test_no_ca_is_listed_in_a_file_that_skips_verification() -> None:
-    document = tomllib.loads(put_into("skip_verify = true\n", CERTIFICATES).decode())
-
-    assert document.keys() & CERTIFICATES.keys() == {"client"}
+NAMED = 'ca = ["ca.crt", "/etc/other.crt"]\nclient = [["me.cert", "me.key"]]\n'
 
 
-@pytest.mark.parametrize("text", [COMMENTED, TALOS, 'ca = "a.crt"\n'])
+@pytest.mark.parametrize(
+    "text", [SERVER_ONLY, "# later\n", "skip_verify = true\n", NAMED.replace("other", "third")]
+)
+def test_a_file_without_hosts_must_name_the_certificates_beside_it(text) -> None:
+    with pytest.raises(UneditableFileError, match="only some releases"):
+        put_into(text, CERTIFICATES)
+
+
+def test_a_file_that_skips_verification_needs_no_ca() -> None:
+    assert "ca" not in tomllib.loads(put_into("skip_verify = true\n", {"ca": ["ca.crt"]}).decode())
+
+
+@pytest.mark.parametrize("text", [COMMENTED, TALOS, NAMED, "[host]\n"])
 def test_certificates_that_the_file_already_ignored_stay_ignored(text: str) -> None:
     assert tomllib.loads(put_into(text, CERTIFICATES).decode()).get("ca") == tomllib.loads(text).get("ca")
 
@@ -232,7 +238,7 @@ def test_a_large_file_is_parsed_only_a_few_times(monkeypatch: pytest.MonkeyPatch
     pairs = "".join(line.format(number) + "\n" for number in range(200))
     hosts = "".join(f'[host."https://m{number}.lan"]\n  capabilities = ["pull"]\n' for number in range(200))
     theirs = f"client = [\n{pairs}]\n{hosts}"
-    changed = put_into(theirs).replace(b'"resolve"]', b'"resolve"] ', 1)
+    changed = put_into(theirs).replace(b'"RESOLVE"]', b'"RESOLVE"] ', 1)
 
     assert remove_mirror(changed, MIRROR)[0] == theirs.encode()
     assert sum(parsed) <= 5 * len(changed)
@@ -249,10 +255,10 @@ def test_removal_keeps_lines_added_to_a_generated_file() -> None:
 
 
 CHANGES: dict[str, Callable[[str], str]] = {
-    "edited": lambda text: text.replace('["pull", "resolve"]\n', '["pull"]  # no tags\n', 1),
+    "edited": lambda text: text.replace('["PULL", "RESOLVE"]\n', '["pull"]  # no tags\n', 1),
     "a later release's word": lambda text: text.replace("gossip table", "gossip later-word"),
-    "without the first mark": lambda text: re.sub("# >>>.*\n", "", text),
-    "without the last mark": lambda text: re.sub("# <<<.*\n", "", text),
+    "without the first mark": lambda text: re.sub(" # >>>.*\n", "", text),
+    "without the last mark": lambda text: re.sub(" # <<<.*\n", "", text),
 }
 
 
@@ -270,7 +276,7 @@ def test_only_the_mirror_table_is_removed_from_an_edited_block(
 @pytest.mark.parametrize("header", ['[host."{}"]', "[host.'{}']", '  [host."{}"]'])
 def test_an_edited_block_with_an_old_mirror_address_is_removed(header: str) -> None:
     edited = CHANGES["edited"](put_into(COMMENTED).decode())
-    changed = edited.replace(f'[host."{MIRROR}"]', header.format(MIRROR))
+    changed = edited.replace(f'["host"."{MIRROR}"]', header.format(MIRROR))
 
     assert remove_mirror(changed.encode(), "http://127.0.0.1:5")[0] == COMMENTED.encode()
 
@@ -282,7 +288,9 @@ def test_a_generated_file_with_changed_line_endings_is_removed_entirely() -> Non
 
 
 def test_only_the_mirror_table_is_removed_when_the_markers_are_lost() -> None:
-    rewritten = "\n".join(line for line in put_into(TALOS).decode().split("\n") if not line.startswith("#"))
+    rewritten = "\n".join(
+        line for line in put_into(TALOS).decode().split("\n") if not line.lstrip().startswith("#")
+    )
 
     rest, made = remove_mirror(rewritten.encode(), MIRROR)
 
@@ -375,35 +383,28 @@ def test_a_windows_line_ending_above_the_block_stays_whole():
 )
 def test_a_host_inserted_between_the_markers_survives(theirs, mirror, has_dial_timeout):
     ours = put_into(SERVER_ONLY, desired=WantedMirror(mirror=MIRROR, has_dial_timeout=has_dial_timeout))
-    changed = ours.replace(b"[host", f"{theirs}[host".encode())
+    changed = ours.replace(b'["host', f'{theirs}["host'.encode())
 
     assert remove_mirror(changed, mirror)[0].decode() == SERVER_ONLY + theirs
 
 
-@pytest.mark.parametrize(
-    ("theirs", "is_removed"), [("http://10.0.0.1:5000", True), ("http://127.0.0.1:6", False)]
-)
-def test_an_edited_entry_with_an_earlier_port_is_removed_if_it_is_the_only_local_host(theirs, is_removed):
-    changed = put_into(SERVER_ONLY).replace(b"  override_path = false\n", f'[host."{theirs}"]\n'.encode())
+@pytest.mark.parametrize("theirs", ['[host."http://10.0.0.1:5000"]\n', '[host."http://127.0.0.1:6"]\n'])
+def test_an_entry_with_an_earlier_port_is_removed_around_an_inserted_host(theirs):
+    changed = put_into(SERVER_ONLY).replace(b"HEADER", f"{theirs}HEADER".encode())
 
-    rest = remove_mirror(changed, "http://127.0.0.1:5")[0].decode()
-
-    assert theirs in rest
-    assert (MIRROR not in rest) == is_removed
+    assert remove_mirror(changed, "http://127.0.0.1:5")[0].decode() == SERVER_ONLY + theirs
 
 
-@pytest.mark.parametrize(
-    ("content", "reason"),
-    [
-        (put_into(SERVER_ONLY) + SERVER_ONLY.encode(), "valid only with the mirror's entry"),
-        (put_into(SERVER_ONLY) + b"host = 1\n", "would lose"),
-        (b'[host.a.header]\nx = """\n# <<< spegel-gossip\n"""\n', "would lose"),
-        (f'# <<< spegel-gossip\n[host]\n"{MIRROR}" = {{}}\n'.encode(), "by hand"),
-    ],
-)
-def test_a_removal_that_would_damage_the_file_is_refused(content, reason):
-    with pytest.raises(UneditableFileError, match=reason):
-        remove_mirror(content, MIRROR)
+@pytest.mark.parametrize("appended", [SERVER_ONLY, "host = 1\n"])
+def test_the_entry_is_removed_even_if_the_file_is_invalid_without_it(appended):
+    content = put_into(SERVER_ONLY) + appended.encode()
+
+    assert remove_mirror(content, MIRROR)[0].decode() == SERVER_ONLY + appended
+
+
+def test_an_entry_that_has_become_an_inline_table_is_reported():
+    with pytest.raises(UneditableFileError, match="by hand"):
+        remove_mirror(f'# <<< spegel-gossip\n[host]\n"{MIRROR}" = {{}}\n'.encode(), MIRROR)
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,6 @@
 """The entry with a certificate: how it comes and goes, and how it is repaired."""
 
+import json
 import ssl
 import textwrap
 import tomllib
@@ -9,12 +10,13 @@ import pytest
 
 from spegel_gossip.pullpath.hosts import certificate, disk, nerdctl
 from spegel_gossip.pullpath.hosts.certificate import certificate_for_command, new_identity
+from spegel_gossip.pullpath.hosts.entry import certificate_of
 from spegel_gossip.pullpath.hosts.files import HostsConfig, remove_hosts, write_hosts
 from spegel_gossip.pullpath.hosts.values import ConfigPath
 from spegel_gossip.swim.address import Address
 
 MIRROR = Address("127.0.0.1", 21500)
-URL = f"https://{MIRROR}"
+URL = str(MIRROR)
 FIRST, SECOND = (new_identity(MIRROR).certificate for _ in range(2))
 FOLDERS = "_default", "r.test", "r.test_443_"
 ORIGINAL = '# ours\nserver = "https://r.test"\n[host."https://cache.test"]\n'
@@ -34,7 +36,8 @@ def texts(config):
 
 
 def entries(config):
-    return {name: tomllib.loads(text)["host"][URL] for name, text in texts(config).items()}
+    tables = {name: tomllib.loads(text)["host"][URL] for name, text in texts(config).items()}
+    return {name: table | {"PEM": certificate_of(table)} for name, table in tables.items()}
 
 
 def edit_all(config, edit):
@@ -48,14 +51,14 @@ def test_each_file_has_its_own_copy_of_the_latest_certificate(config):
     changes, _ = write_hosts(latest := replace(config, certificate=SECOND))
 
     entry = {
-        "capabilities": ["pull", "resolve"],
-        "override_path": False,
-        "header": {"Cookie": "spegel-gossip=1"},
-        "ca": "hosts.toml",
-        "spegel_gossip_certificate": SECOND,
+        "CAPABILITIES": ["PULL", "RESOLVE"],
+        "HEADER": {"Cookie": "spegel-gossip=1"},
+        "CA": "hosts.toml",
+        "PEM": SECOND,
     }
     assert entries(config) == dict.fromkeys(FOLDERS, entry)
-    assert all(f"\n{SECOND}" in text for text in texts(config).values())
+    for file in config.hosts_dir.first.glob("*/hosts.toml"):
+        assert ssl.create_default_context(cafile=file).cert_store_stats()["x509"] == 1
     assert [change.adds(latest) for change in changes] == [True] * 3
     assert write_hosts(latest)[0] == []
 
@@ -69,9 +72,7 @@ def test_the_ca_goes_from_all_files_before_any_certificate_does(config, monkeypa
     end(config)
 
     (paused,) = between
-    assert [("ca" in paused[name], paused[name]["spegel_gossip_certificate"]) for name in FOLDERS] == [
-        (False, FIRST)
-    ] * 3
+    assert [("CA" in paused[name], paused[name]["PEM"]) for name in FOLDERS] == [(False, FIRST)] * 3
     assert not any("CERTIFICATE" in text for text in texts(config).values())
 
 
@@ -91,14 +92,28 @@ def test_a_crash_between_the_two_steps_leaves_no_trace(config, monkeypatch):
 
 
 def without_comments(text):
-    return "".join(line for line in text.splitlines(keepends=True) if not line.startswith(("# >>>", "# <<<")))
+    return "".join(
+        line for line in text.splitlines(keepends=True) if not line.lstrip().startswith(("# >>>", "# <<<"))
+    )
 
 
-def on_one_line(text):
-    return text.replace(f"'''\n{FIRST}'''", '"' + FIRST.replace("\n", "\\n") + '"')
+def written_again(text):
+    """As a TOML library does it: no comments, each string on one line, and a subtable for the header."""
+
+    def lines(table, *path):
+        yield from [f"[{'.'.join(path)}]"] if path[1:] else []
+        yield from (f"{key} = {json.dumps(one, indent=2)}" for key, one in table.items() if not is_table(one))
+        for key, one in table.items():
+            yield from lines(one, *path, json.dumps(key) if "." in key else key) if is_table(one) else []
+
+    return "".join(f"{line}\n" for line in lines(tomllib.loads(text)))
 
 
-@pytest.mark.parametrize("edit", [lambda text: textwrap.indent(text, "\t "), without_comments, on_one_line])
+def is_table(value):
+    return isinstance(value, dict)
+
+
+@pytest.mark.parametrize("edit", [lambda text: textwrap.indent(text, "\t "), without_comments, written_again])
 def test_an_entry_that_another_program_has_reformatted_is_repaired_and_removed(config, edit):
     write_hosts(config)
     written = entries(config)
@@ -106,7 +121,7 @@ def test_an_entry_that_another_program_has_reformatted_is_repaired_and_removed(c
     edit_all(config, edit)
     write_hosts(config)
     assert {name: entries(config)[name] for name in ("_default", "r.test")}.items() <= written.items()
-    assert all(f"\n{FIRST}" in text for text in texts(config).values())
+    assert all("\n-----BEGIN" in text for text in texts(config).values())
 
     edit_all(config, edit)
     remove_hosts(config, marked_only=True)
@@ -142,12 +157,12 @@ def test_indentation_makes_containerd_ignore_a_file_unless_that_brings_back_the_
 
     edit_all(config, lambda text: textwrap.indent(text, " "))
 
-    assert (entries(config)["r.test"]["capabilities"] != ["pull", "resolve"]) is is_ignored
+    assert (entries(config)["r.test"]["CAPABILITIES"] != ["PULL", "RESOLVE"]) is is_ignored
 
 
-def test_the_mirrors_folder_goes_after_a_formatter_has_changed_the_spaces_before_a_comment(config):
+def test_the_mirrors_folder_goes_after_a_formatter_has_changed_its_spaces(config):
     write_hosts(config)
-    edit_all(config, lambda text: text.replace("  #", " #"))
+    edit_all(config, lambda text: text.replace('" = ', '"='))
 
     remove_hosts(config)
 
@@ -190,6 +205,6 @@ def test_the_removal_from_files_with_a_byte_order_mark_keeps_their_encoding(conf
 
     assert remove_hosts(config)[1] == {}
 
-    assert [("ca =" in text, FIRST in text) for text in between] == [(False, True)] * 3
+    assert [("CA =" in text, "CERTIFICATE" in text) for text in between] == [(False, True)] * 3
     (folder,) = config.hosts_dir.first.iterdir()
     assert (folder / "hosts.toml").read_bytes() == f"\ufeff{ORIGINAL}".encode(encoding)

@@ -49,7 +49,7 @@ SHAPES: dict[str, dict[str, bytes]] = {
     "a file": {"docker.io/hosts.toml": THEIRS},
     "certificates alone": {"ghcr.io/ca.crt": b"ca", "ghcr.io/me.cert": b"me", "ghcr.io/me.key": b"key"},
     "a folder with something else": {"quay.io/README": b"read me"},
-    "a file for all": {"_default/hosts.toml": THEIRS, "_default/ca.crt": b"ca"},
+    "a file for all": {"_default/hosts.toml": THEIRS + b"[host]\n", "_default/ca.crt": b"ca"},
     "what spegel left": {
         "_backup/docker.io/hosts.toml": THEIRS,
         "_default/hosts.toml": b"[host.'http://10.0.0.7:30020']\ndial_timeout = '200ms'\n",
@@ -108,7 +108,7 @@ def test_an_explicitly_mirrored_registry_gets_its_own_folder(config: HostsConfig
     before = tree(config.hosts_dir.first)
 
     write_hosts(named)
-    assert b'server = "https://quay.io"' in (config.hosts_dir.first / "quay.io" / "hosts.toml").read_bytes()
+    assert b'"server" = "https://quay.io"' in (config.hosts_dir.first / "quay.io" / "hosts.toml").read_bytes()
     assert (config.hosts_dir.first / "ghcr.io" / "hosts.toml").read_bytes() == THEIRS
     remove_hosts(named)
 
@@ -171,7 +171,7 @@ def test_a_client_certificate_with_its_key_in_the_same_file_is_written_as_a_stri
     write_hosts(config)
 
     text = (config.hosts_dir.first / "ghcr.io" / "hosts.toml").read_text()
-    assert 'client = ["me.cert", ["us.cert", "us.key"]]' in text
+    assert '"client" = ["me.cert", ["us.cert", "us.key"]]' in text
 
 
 def test_certificates_added_later_are_listed(config: HostsConfig) -> None:
@@ -181,7 +181,7 @@ def test_certificates_added_later_are_listed(config: HostsConfig) -> None:
 
     write_hosts(config)
 
-    assert b'ca = ["ca.crt"]' in (config.hosts_dir.first / "ghcr.io" / "hosts.toml").read_bytes()
+    assert b'"ca" = ["ca.crt"]' in (config.hosts_dir.first / "ghcr.io" / "hosts.toml").read_bytes()
 
 
 @pytest.mark.parametrize("name", ["docker.io", "docker.io/hosts.toml"])
@@ -227,14 +227,40 @@ def test_an_invalid_file_does_not_affect_other_registries(config: HostsConfig) -
     assert tree(config.hosts_dir.first) == before
 
 
-def test_removal_reports_a_generated_file_that_became_unparsable(config: HostsConfig) -> None:
+def test_a_generated_file_that_became_unparsable_is_removed(config: HostsConfig) -> None:
     write_hosts(config)
     file = config.hosts_dir.first / "_default" / "hosts.toml"
-    file.write_bytes(file.read_bytes().replace(b'"resolve"]', b'"resolve"'))
+    file.write_bytes(file.read_bytes().replace(b'"RESOLVE"]', b'"RESOLVE"'))
 
-    _, left = remove_hosts(config)
+    assert remove_hosts(config)[1] == {}
 
-    assert list(left) == [file]
+    assert tree(config.hosts_dir.first) == {}
+
+
+@pytest.mark.parametrize("text", [THEIRS, b"# later\n"])
+@pytest.mark.parametrize("name", ["ca.crt", "me.cert"])
+def test_a_file_without_hosts_loses_its_entry_once_it_has_a_certificate_beside_it(
+    config, tmp_path, text, name
+):
+    make(tmp_path, {"r.lan/hosts.toml": text})
+    write_hosts(config)
+    make(tmp_path, {f"r.lan/{name}": b""})
+
+    _, entries = write_hosts(config)
+
+    assert (tmp_path / "r.lan/hosts.toml").read_bytes() == text
+    assert [one.folder for one in entries if "add the line [host]" in one.note] == ["r.lan"]
+
+
+def test_a_file_that_a_script_has_made_invalid_loses_the_entry(config, tmp_path):
+    make(tmp_path, {"r.lan/hosts.toml": THEIRS})
+    write_hosts(config)
+    with (file := tmp_path / "r.lan/hosts.toml").open("ab") as writer:
+        writer.write(b"[host")
+
+    write_hosts(config)
+
+    assert file.read_bytes() == THEIRS + b"[host"
 
 
 def test_the_folder_limit_never_skips_folders_silently(
@@ -384,7 +410,7 @@ def test_recovery_restores_a_temporary_folder_with_foreign_files(config: HostsCo
     write_hosts(config)
 
     assert (config.hosts_dir.first / "quay.io" / "ca.crt").read_bytes() == b"theirs"
-    assert b'ca = ["ca.crt"]' in (config.hosts_dir.first / "quay.io" / "hosts.toml").read_bytes()
+    assert b'"ca" = ["ca.crt"]' in (config.hosts_dir.first / "quay.io" / "hosts.toml").read_bytes()
 
 
 def run_together(*works: Callable[[], object]) -> None:
@@ -482,7 +508,7 @@ def test_a_dial_timeout_is_written_only_where_connections_may_be_dropped(
 
     (change,), _ = write_hosts(config)
 
-    assert tomllib.loads(change.file.read_text())["host"][config.mirror_url].get("dial_timeout") == timeout
+    assert tomllib.loads(change.file.read_text())["host"][config.mirror_url].get("DIAL_TIMEOUT") == timeout
 
 
 def test_only_a_change_that_puts_the_mirror_first_counts_as_adding_it(config):
@@ -500,7 +526,7 @@ def test_a_pause_removes_an_entry_while_it_has_a_marker(config, tmp_path, lost, 
     make(tmp_path, {"_default/hosts.toml": THEIRS})
     (change,), _ = write_hosts(config)
     lines = change.file.read_text().splitlines(keepends=True)
-    change.file.write_text("".join(line for line in lines if not line.startswith(lost)), encoding)
+    change.file.write_text("".join(line for line in lines if not line.lstrip().startswith(lost)), encoding)
     (tmp_path / "empty.lan").mkdir()
 
     assert remove_hosts(config, marked_only=True)[1] == {}
@@ -509,9 +535,8 @@ def test_a_pause_removes_an_entry_while_it_has_a_marker(config, tmp_path, lost, 
     assert change.file.read_text(encoding) == THEIRS.decode()
 
 
-@pytest.mark.parametrize("content", [b"# <<< spegel-gossip\n[", b'[host."http://127.0.0.1:21500"'])
-def test_removal_reports_an_invalid_file_with_any_trace_of_the_mirror(config, tmp_path, content):
-    make(tmp_path, {"a.lan/hosts.toml": content})
+def test_removal_reports_an_invalid_file_with_the_mirrors_address(config, tmp_path):
+    make(tmp_path, {"a.lan/hosts.toml": b'[host."http://127.0.0.1:21500"'})
 
     assert list(remove_hosts(config)[1]) == [tmp_path / "a.lan/hosts.toml"]
 

@@ -115,6 +115,26 @@ async def test_a_program_that_undoes_each_repair_is_reported(tmp_path: Path, nur
     assert undone >= CONFLICT_REPAIRS
 
 
+async def test_a_damaged_entry_is_repaired_while_other_repairs_back_off(tmp_path, nursery, monkeypatch):
+    monkeypatch.setattr(HostsConfig, "repair_delay", lambda *_: 3_600)
+    config = HostsConfig(hosts_dir=ConfigPath((tmp_path,)), mirror=MIRROR)
+    damaged, overwritten = files = [tmp_path / name / "hosts.toml" for name in ("a.lab", "b.lab")]
+    for file in files:
+        file.parent.mkdir()
+        file.write_text("# mine\n")
+    await nursery.start(HostsKeeper(config).run)
+    written = damaged.read_text()
+
+    overwritten.write_text("# mine\n")
+    for _ in range(2):
+        damaged.write_text(written.replace("]\n", "\n"))
+        with trio.fail_after(30):
+            while damaged.read_text() != written:  # noqa: ASYNC110 - a file has no event
+                await trio.sleep(0.01)
+
+    assert overwritten.read_text() == "# mine\n"
+
+
 async def test_a_skipped_file_is_reported(tmp_path: Path, nursery: trio.Nursery) -> None:
     (tmp_path / "docker.io").mkdir()
     (tmp_path / "docker.io" / "hosts.toml").write_text("[host\n")
@@ -237,7 +257,7 @@ async def test_writes_that_do_not_undo_a_repair_are_no_conflict(tmp_path, keeper
 async def test_a_file_that_a_pause_cannot_restore_is_left_alone_and_reported(tmp_path, nursery):
     config = HostsConfig(hosts_dir=ConfigPath((tmp_path,)), mirror=MIRROR)
     (change,), _ = write_hosts(config)
-    text = f"skip_verify = true\n{change.file.read_text()}skip_verify = true\n"
+    text = f'# <<< spegel-gossip\nhost = {{"{config.mirror_url}" = {{}}}}\n'
     change.file.write_text(text)
     keeper = HostsKeeper(config, is_paused=lambda: True)
 

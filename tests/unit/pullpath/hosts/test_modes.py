@@ -9,6 +9,7 @@ import pytest
 from spegel_gossip.admission.entry import EntryKind
 from spegel_gossip.pullpath.hosts import certificate, disk, nerdctl
 from spegel_gossip.pullpath.hosts.certificate import certificate_for_command, new_identity
+from spegel_gossip.pullpath.hosts.document import certificate_in
 from spegel_gossip.pullpath.hosts.endpoints import read_hosts
 from spegel_gossip.pullpath.hosts.files import HostsConfig, remove_hosts, write_hosts
 from spegel_gossip.pullpath.hosts.values import ConfigPath
@@ -53,7 +54,7 @@ def test_only_writers_read_the_key_and_the_mode_comes_back_after_a_restart(confi
 
     write_hosts(config)
     write_hosts(replace(config, certificate=SECOND.certificate + SECOND.key))
-    assert (mode_of(file), SECOND.key in file.read_text()) == (with_key, True)
+    assert (mode_of(file), SECOND.key in certificate_in(file.read_bytes())) == (with_key, True)
 
     remove_hosts(config)
     assert (mode_of(file), file.read_text()) == (own, ORIGINAL)
@@ -85,12 +86,25 @@ def test_a_chmod_is_undone_while_the_key_is_there_and_holds_afterwards(config, f
     assert mode_of(file) == 0o640
 
 
+@pytest.mark.parametrize(("had_login", "afterwards"), [(False, 0o600), (True, 0o644)])
+def test_a_login_that_was_added_to_the_private_file_is_not_made_readable(config, file, had_login, afterwards):
+    login = '[host."https://cache.test".header]\nAuthorization = "Basic YTpi"\n'
+    file.write_text(ORIGINAL + login * had_login)
+    write_hosts(config)
+    file.write_text(file.read_text() + login * (not had_login))
+
+    write_hosts(config)
+    remove_hosts(config)
+
+    assert (mode_of(file), file.read_text()) == (afterwards, ORIGINAL + login)
+
+
 def test_an_entry_without_the_key_leaves_the_mode_alone(config, file):
     write_hosts(config)
 
     write_hosts(replace(config, certificate=FIRST.certificate))
 
-    assert (mode_of(file), "client" in file.read_text()) == (0o644, False)
+    assert (mode_of(file), "CLIENT" in file.read_text()) == (0o644, False)
     assert read_hosts([file.parents[1]], MIRROR, "r.test").entry is EntryKind.WITH_COOKIE
 
 

@@ -52,7 +52,7 @@ def tree(own):
 
 
 def hosts_in(folder):
-    return list(tomllib.loads((folder / "hosts.toml").read_text())["host"].items())
+    return list(tomllib.loads((folder / "hosts.toml").read_text().lower())["host"].items())
 
 
 def sed(directory, *arguments):
@@ -424,3 +424,29 @@ def test_a_default_folder_that_cannot_go_gets_no_alias_with_a_plain_http_host(ow
 
     assert not (own / ALIAS).exists()
     assert ["nerdctl ignores" in one.summary for one in nerdctl.check_hidden(MIRROR)] == [True]
+
+
+@pytest.mark.parametrize("name", ["docker.io", "r.test:5000", "_default"])
+@pytest.mark.parametrize("settings", [SITE, 'server = "https://site.test"\n'])
+@pytest.mark.parametrize("remedy", [shutil.copytree, lambda _original, folder: folder.mkdir()])
+def test_hosts_that_no_alias_can_list_are_not_hidden(own, later, config, name, settings, remedy):
+    write_hosts(config)
+    put(later / name / "hosts.toml", settings)
+
+    write_hosts(config)
+
+    assert [*own.iterdir()] == []
+    assert [one.folder for one in show_hosts(config) if str(later / name) in one.note] == ["_default"]
+
+    remedy(later / name, own / name)
+    write_hosts(config)
+
+    assert MIRROR in (own / "_default/hosts.toml").read_text()
+
+
+def test_a_folder_that_names_only_its_own_registry_withholds_nothing(own, later, config):
+    put(later / "docker.io/hosts.toml", 'server = "https://registry-1.docker.io"\n')
+
+    write_hosts(config)
+
+    assert [path.name for path in own.iterdir()] == ["_default"]

@@ -11,10 +11,12 @@ pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount f
 THEIRS = '[host."http://kind-registry:5000"]\n'
 WRITE = """
 import sys
+from dataclasses import replace
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.pullpath.hosts.files import Address, ConfigPath, HostsConfig, write_hosts
 directory = ConfigPath.parse(sys.argv[1])
 config = HostsConfig(hosts_dir=directory, mirror=Address("127.0.0.1", 1), is_forwarded=True)
+config = replace(config, certificate="PEM\\n-----BEGIN PRIVATE KEY-----\\n")
 try:
     print(*(entry.obstacle or "" for entry in write_hosts(config)[1]))
 except ConfigError as exc:
@@ -63,7 +65,11 @@ def test_with_the_capability_the_file_is_edited_and_keeps_its_owner(file, capabi
     assert write(file, *capabilities) == ""
 
     assert "127.0.0.1" in file.read_text()
-    assert (file.stat().st_uid, file.stat().st_gid, file.stat().st_mode & 0o777) == (1000, 1000, 0o644)
+    # Without CHOWN, the file is rewritten in place, where a reader that has it open would see the key.
+    has_key = "chown" in capabilities
+    assert ("PRIVATE KEY" in file.read_text()) is has_key
+    mode = 0o600 if has_key else 0o644
+    assert (file.stat().st_uid, file.stat().st_gid, file.stat().st_mode & 0o777) == (1000, 1000, mode)
 
 
 def test_a_read_only_folder_of_root_needs_chmod(file):
