@@ -28,8 +28,7 @@ class Scene:
 
     def __init__(self, lab, front):
         self.lab, self.front, self.node = lab, front, lab.nodes[1]
-        self.blocked = 0
-        """Requests that containerd's own destination policy has kept from the mirror."""
+        self._blocked_earlier = self._blocks_in_log()
         self.private = images.image(next(_seeds))
         self.layer = self.private.blobs[1]
         self.name = lab.registry.push(self.private, "team/app", "v1")
@@ -55,9 +54,16 @@ class Scene:
         self.front.rule = own_registry
         outcome = pull(self.node, f"own.lab/own/app{next(_seeds)}:v1")
         has_layer = self.layer.digest in self.node.containerd.digests()
-        self.blocked += "callscreen" in outcome.error
         assert has_layer == bool(outcome.image_id), outcome.error
         return has_layer
+
+    def _blocks_in_log(self):
+        return self.node.containerd.log.read_text().count("callscreen")
+
+    @property
+    def blocked(self):
+        """How often containerd's own destination policy has kept a request from the mirror."""
+        return self._blocks_in_log() - self._blocked_earlier
 
     def refusals(self):
         return self.blocked + self.node.log.read_text().count("lacks the cookie")

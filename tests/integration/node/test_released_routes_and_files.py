@@ -13,7 +13,6 @@ from lab.process import run, wait_until
 from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.credentials import Credentials
-from spegel_gossip.pullpath.hosts.entry import CERTIFICATE_KEY
 from spegel_gossip.swim.address import Address
 
 
@@ -59,7 +58,7 @@ def test_released_and_documented_metrics_are_exported(node):
         told = set(re.findall(r"^# TYPE (\w+)", response.read().decode(), re.MULTILINE))
     documents = "".join(page.read_text() for page in (TESTS.parent / "docs").rglob("*.md"))
     assert sorted(set(RELEASED["exposed"]) - told) == []
-    assert set(re.findall(r"\bspegel_gossip_[a-z_]+", documents)) - told == {CERTIFICATE_KEY}
+    assert set(re.findall(r"\bspegel_gossip_[a-z_]+", documents)) - told == set()
 
 
 def test_the_boot_number_continues_from_released_state(node):

@@ -36,11 +36,13 @@ POD_NETWORK = PodNetwork(
         pytest.param(replace(remote("10.0.0.2"), is_local=True), Refusal.UNKNOWN_SOCKET, id="masqueraded"),
     ],
 )
-def test_a_local_client_needs_the_key_or_must_be_root(pod_network, caller, refusal):
+def test_a_local_client_must_be_root_and_the_key_stands_in_only_for_an_unknown_socket(
+    pod_network, caller, refusal
+):
     node = replace(NODE, pod_network=pod_network)
 
     assert (refusal_of(caller, node), is_invited(caller, node)) == (refusal, False)
-    assert refusal_of(replace(caller, has_key=True), node) is None
+    assert refusal_of(replace(caller, has_key=True), node) is (refusal if caller.uid else None)
 
 
 def test_a_mirror_that_is_not_root_serves_its_own_user_and_root():
