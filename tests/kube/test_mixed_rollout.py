@@ -58,6 +58,8 @@ def release(cluster, kind):
     """A release that is not installed yet."""
     cluster.registry.start()
     cluster.push(read_archive(previous_image_archive()), NAME, "previous")
+    # Another file's release may have left the namespace, with its key.
+    cluster.kubectl("delete", "namespace", NAMESPACE, "--ignore-not-found")
     cluster.apply(namespace(NAMESPACE))
     with ExitStack() as stack:
         if kind == HOSTS and cluster.platform.network == "cilium":
