@@ -64,7 +64,8 @@ class ResolvingNode:
         path = SimpleNamespace(is_network_hidden=lambda: has_cri, hosts=lambda _: hosts, view=lambda _: view)
         path.is_running = lambda: has_cri
         path.has_transfer_service, path.is_redirect_allowed = lambda: False, _is_allowed
-        opinion = ContainerdOpinion(path, SimpleNamespace(pull=self._test_pull), None, self._own_login)
+        tester, unused_direct = SimpleNamespace(pull=self._test_pull), SimpleNamespace(pull=self._test_pull)
+        opinion = ContainerdOpinion(path, tester, unused_direct, self._own_login)
         self._mirror = LoneResolver(
             RegistryConfig(
                 resolve_policies=ResolvePolicies.parse([".=login" if logins == "checked" else ".=fallback"])
