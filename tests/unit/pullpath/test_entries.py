@@ -11,6 +11,7 @@ BARE = '[host."http://127.0.0.1:21500"]\n'
 MARKED = f'{BARE}header = {{Cookie = "spegel-gossip=1"}}\n'
 AS_ON_GKE = f'{BARE}[host."http://127.0.0.1:21500".header]\nCookie = ["spegel-gossip=1"]\n'
 WITH_TLS = f'{MARKED.replace("http:", "https:")}ca = "hosts.toml"\nspegel_gossip_certificate = "PEM"\n'
+WITH_KEY = f'{WITH_TLS}client = "hosts.toml"\n'
 
 
 @pytest.fixture
@@ -48,7 +49,9 @@ def test_the_cookie_is_found_among_others(header, is_marked):
 async def test_the_cookie_is_required_unless_a_pull_may_come_without_it(
     path_with, files, is_written, is_required
 ):
-    assert await Entries(path_with(files), is_written=is_written).requires_cookie("r.test") is is_required
+    entries = Entries(path_with(files), is_written=is_written)
+
+    assert await entries.is_astray("r.test", with_cookie=False) is is_required
 
 
 def test_doctor_names_the_entries_without_the_cookie(path_with):
@@ -63,7 +66,8 @@ def test_doctor_names_the_entries_without_the_cookie(path_with):
 @pytest.mark.parametrize(
     ("entry", "is_written", "problems"),
     [
-        (WITH_TLS, True, []),
+        (WITH_KEY, True, []),
+        (WITH_TLS, True, ["key"]),
         (WITH_TLS, False, ["the certificate of an earlier mirror"]),
         (MARKED, True, ["has no TLS"]),
         (BARE, False, ["has no cookie", "has no TLS"]),
