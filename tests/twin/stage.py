@@ -107,7 +107,7 @@ class Stage:
         if request.node == "peer" and request.is_probe and (request.reference, request.status) == (TAG, 200):
             if situation.confirmed != situation.current:
                 self.update(outdated=situation.confirmed)
-        elif request.node == "mirrored" and request.step == "manifest":
+        elif (request.node, request.method) == ("mirrored", "GET") and "/manifests/sha256:" in request.path:
             is_sent = request.status == 200 and not request.met_fault and situation.mirror == "up"
             if request.is_probe and request.status in {403, 412}:
                 self._blocked_manifest = request.reference
