@@ -4,20 +4,31 @@ The twin's example `private_addresses` has a moved registry, Docker Hub, and tok
 """
 
 import json
+import threading
+from contextlib import closing, contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
 from lab import images
 from lab.kubelet import back_off, pull
-from lab.platforms import CERTS, default_chart
+from lab.platforms import CERTS, MIRROR, default_chart
 from lab.process import wait_until
 from lab.registry import HOST
 from lab.stock_registry import SYSTEM_CAS
-from lab.tokens import LOGIN
+from lab.tokens import LOGIN, TOKEN_PORT
+from spegel_gossip.admission.entry import COOKIE
+from spegel_gossip.pullpath.containerd_config.checks import has_destination_policy
+from spegel_gossip.stores.containerd.config import ContainerdConfig
+from spegel_gossip.stores.containerd.service import ContainerdService
 
 IS_STOCK = True
 DIFFERS_BY_VERSION = True
 NODES = 2
+SINCE = "2.0"
+
+PUBLIC_ADDRESS = "11.88.0.1"
+"""The node routes it to itself."""
 
 
 def start(lab, nodes, *flags):
@@ -107,3 +118,58 @@ def test_a_failed_pull_shows_the_registrys_error_or_advice(lab, boot):
     assert "temporarily unavailable" in error or "connection refused" in error
     assert causes(node, name) == ["unreachable"]
     assert "destination policy" not in node.containerd.log.read_text()
+
+
+class Challenger(BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.server.agents.add(self.headers["User-Agent"].partition("/")[0])
+        self.send_response(401)
+        self.send_header("WWW-Authenticate", f'Bearer realm="http://127.0.0.1:{TOKEN_PORT}/token"')
+        self.send_header("Content-Length", "0")
+        self.end_headers()
+
+    do_HEAD = do_GET  # noqa: N815
+
+    def log_message(self, *_):
+        pass
+
+
+@contextmanager
+def challenging(node, address, port, tls=None):
+    """Run a server in the node's own namespace, and yield the programs that have asked it."""
+    with node.namespace.entered():
+        server = ThreadingHTTPServer((address, port), Challenger)
+    server.agents = set()
+    if tls:
+        server.socket = tls.wrap_socket(server.socket, server_side=True)
+    threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
+    with server:
+        try:
+            yield server.agents
+        finally:
+            server.shutdown()
+
+
+@pytest.mark.parametrize("is_entry_in_clear", [pytest.param(False, marks=pytest.mark.matrix), True])
+def test_a_public_registry_sends_nobody_to_a_token_service_on_loopback(lab, boot, is_entry_in_clear):
+    files = {"/etc/hosts": f"127.0.0.1 localhost\n{PUBLIC_ADDRESS} {HOST}\n"}
+    if is_entry_in_clear:
+        files[f"{CERTS}/{HOST}/hosts.toml"] = f'[host."{MIRROR}"]\nheader = {{Cookie = "{COOKIE}"}}\n'
+    (node,) = boot(default_chart(files=files), count=1)
+    node.namespace.run("ip", "route", "replace", "local", PUBLIC_ADDRESS, "dev", "lo")
+    start(lab, [node])
+    name = f"{HOST}/team/app:v1"
+
+    with (
+        challenging(node, PUBLIC_ADDRESS, 443, lab.registry.token_tls) as at_registry,
+        challenging(node, "127.0.0.1", TOKEN_PORT) as at_loopback,
+    ):
+        assert pull(node, name).image_id is None
+        found = causes(node, name)
+
+    with closing(ContainerdService(ContainerdConfig(address=node.containerd.socket))) as service:
+        has_policy = has_destination_policy(service)
+    assert at_registry == {"containerd", "spegel-gossip"}
+    assert (at_loopback, found) == (
+        (set(), ["destination-policy"]) if has_policy else (at_registry, ["denied"])
+    )
