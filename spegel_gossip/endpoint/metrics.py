@@ -82,8 +82,8 @@ start_at_zero(PROBES, outcome=(one.name.lower() for one in ProbeOutcome))
 
 TEST_PULLS = Counter(
     "spegel_gossip_registry_test_pulls",
-    "Test pulls that the mirror starts to check whether containerd can reach a registry. They request a "
-    "nonexistent image, so containerd always reports an error. Results include `answered` (a normal "
+    "Test pulls that the mirror starts to check whether containerd can reach a registry. They store "
+    "nothing, so containerd always reports an error. Results include `answered` (a normal "
     "response, such as 404), `server_error` and `failed` (no response).",
     ["result"],
 )

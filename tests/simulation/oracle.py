@@ -374,7 +374,8 @@ class _Judge:
         if [(one.kind, one.requests, one.duration) for one in faults] != [(429, "downloads", math.inf)]:
             return None
         can_redirect = self._scenario.can_redirect and not registry.caches
-        is_promised = can_redirect and self._is_allowed and self._policy != "registry"
+        is_shown = self._policy != "public" or not (self._is_private or registry.drops_probes)
+        is_promised = can_redirect and self._is_allowed and self._policy != "registry" and is_shown
         first, limited_at = self._attempts[0], faults[0].at
         if is_promised and first.digest is None and limited_at <= pull.at and self._is_held(limited_at):
             return f"downloads are rate-limited, and the first attempt fails ({first.error})"

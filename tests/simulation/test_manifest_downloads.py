@@ -110,8 +110,17 @@ def test_a_rate_limit_on_downloads_fails_no_pull_if_the_check_is_slow(is_private
         RegistryFault(0, "late", requests="check", delay=1.5),
     )
     images = (replace(APP, is_private=is_private),)
+    settings = (("resolve-policy", ".*=fallback"),) * is_private
 
-    assert run(*faults, Pull(1, 1, NAME, has_login=True), images=images) == (0, [1])
+    assert run(*faults, Pull(1, 1, NAME, has_login=True), images=images, settings=settings) == (0, [1])
+
+
+def test_by_default_repeated_downloads_of_a_private_manifest_are_not_covered():
+    """No probe can tell their rate limit from a block."""
+    events = RegistryFault(0, 429, requests="downloads"), Pull(1, 1, NAME, has_login=True, retries=0)
+    verdict = judge(Scenario((Node(),) * 3, (replace(APP, is_private=True),), events, WITH_TOKENS, age=3))
+
+    assert [one.error for attempts in verdict.mirrored.pulls.values() for one in attempts] == ["status 429"]
 
 
 @pytest.mark.parametrize("registries", [WITH_TOKENS, (Registry(),)], ids=["tokens", "open"])

@@ -352,6 +352,7 @@ def _download_cover(attempt):
     story, situation = attempt.story, attempt.situation
     faults = [one for one in attempt.pull.faults if (one.response, one.step) != ("slow", "check")]
     is_limited = faults == [Fault(429, "manifest")] and attempt.mirrored.is_resolved
+    is_visible = not (attempt.are_probes_blocked or attempt.are_probes_inconclusive)
     has_one_host = not story.caches and story.hosts_file in {"none", "server", "k3s", "GKE"}
     can_redirect = has_one_host and not story.has_settings and attempt.setup.header in {"none", "X-Team"}
     is_held = situation.mirror == "up" and situation.at_peer == situation.current
@@ -359,6 +360,7 @@ def _download_cover(attempt):
         is_limited
         and can_redirect
         and not attempt.forbids_redirect
+        and (attempt.setup.policy != "public" or (story.admits_guests and is_visible))
         and is_held
         and not (situation.has_failed_before or attempt.mirrored.image)
     ):
