@@ -52,7 +52,7 @@ def cluster_names(cluster, release):
 
 def nodes_with(cluster, port):
     """Return the nodes whose hosts.toml files name a mirror on this port."""
-    entry = f"https://127.0.0.1:{port}".encode()
+    entry = f"127.0.0.1:{port}".encode()
     return [node for node in cluster.nodes if any(entry in file for file in node.hosts_files().values())]
 
 

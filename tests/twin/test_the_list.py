@@ -23,6 +23,7 @@ _KEEP_LABEL = "containerd.io/gc.ref.content.spegel-gossip."
 ROWS = {
     "Check": {"GET /v2/": "the mirror sends GET /v2/"},
     "Connection": {"sends nothing": "connects to the registry and sends nothing"},
+    "Lookup": {"DNS": r"looks up \S+\.invalid"},
     "Probe": {
         "HEAD": f"outage: the mirror sends HEAD {_MANIFEST}",
         "token": "outage: the mirror sends GET /token",
@@ -35,6 +36,7 @@ ROWS = {
     "Sample": {"1 MiB": f"slow peer: the mirror sends GET {_BLOB} bytes=0-(0|1048575)"},
     "Test pull": {
         "failed pull": r"outage: calls ImageService/PullImage for \S+@sha256:\w+",
+        "transfer": "outage: calls (Transfer/Transfer|Streaming/Stream) for anything",
         "outage": f"outage: a test pull sends ((HEAD|GET) {_MANIFEST}|GET /token)",
         "own login": f"outage: a test pull sends ((HEAD|GET) {_MANIFEST}|(GET|POST) /token) with a login",
     },
