@@ -37,6 +37,7 @@ from spegel_gossip.stores.containerd.error_chain import read_error
 from spegel_gossip.stores.containerd.resolving import NameQuery
 from spegel_gossip.util.durable import replace_file
 from spegel_gossip.util.node_files import NODE_ROOT, is_in_pod
+from spegel_gossip.util.paths import exists
 from spegel_gossip.util.resources import run_in_thread
 
 TEST_HEADER: Final = "spegel-gossip-test"
@@ -108,7 +109,7 @@ class DirectTester:
         directory = self._trust_dir / Digest.of(content).hex
         file = directory / DEFAULT_FOLDER / HOSTS_FILE
         with suppress(OSError):
-            if not file.exists():
+            if not exists(file):
                 for one in (self._trust_dir, directory, file.parent):
                     one.mkdir(mode=0o700, exist_ok=True)
                 replace_file(file, content)
