@@ -39,7 +39,7 @@ class Holdings:
         self._proofs: dict[Digest, tuple[str, ...]] = {}
         self._recent: deque[tuple[str, Digest]] = deque(maxlen=RECENT_PROOFS)
         self._added_since_trim = 0
-        self._expected: BoundedTable[Digest, tuple[str, bool]] = BoundedTable(MAX_EXPECTED)
+        self._expected: BoundedTable[Digest, tuple[str, bool] | None] = BoundedTable(MAX_EXPECTED)
         self._doubts: _Doubts = {}
         self.on_proved: Callable[[str, Digest], None] = lambda _repository, _digest: None
         self.state_file: SavedTable[_Doubts] = SavedTable(
@@ -71,9 +71,11 @@ class Holdings:
 
     # Downloads.
 
-    def expect(self, repository: str, digest: Digest, *, is_manifest: bool) -> None:
-        """Record that the store's client is about to download a blob from this repository."""
-        self._expected[digest] = repository, is_manifest
+    def expect(self, repository: str, digest: Digest, *, is_manifest: bool, is_guest: bool = False) -> None:
+        """Implements `Repositories.expect`."""
+        earlier = self._expected.get(digest, (repository, is_manifest))
+        is_contested = is_guest and (earlier is None or earlier[0] != repository)
+        self._expected[digest] = None if is_contested else (repository, is_manifest)
 
     def take_expected(self, digest: Digest) -> tuple[str, bool] | None:
         """Forget a download that has ended, and return the arguments of its `expect`."""

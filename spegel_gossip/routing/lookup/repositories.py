@@ -30,8 +30,8 @@ class NodeRepositories:
     def has_proof(self, repository: str, digest: Digest) -> bool:
         return self._holdings.has_proof(repository, digest)
 
-    def expect(self, repository: str, digest: Digest, *, is_manifest: bool) -> None:
-        self._holdings.expect(repository, digest, is_manifest=is_manifest)
+    def expect(self, repository: str, digest: Digest, *, is_manifest: bool, is_guest: bool = False) -> None:
+        self._holdings.expect(repository, digest, is_manifest=is_manifest, is_guest=is_guest)
 
     def received(self, repository: str, digest: Digest) -> None:
         self._holdings.prove(repository, digest)

@@ -129,6 +129,19 @@ async def test_a_failed_download_proves_nothing(nodes, later):
     assert a.offers(SECRET) == {OWNER}
 
 
+@pytest.mark.parametrize("order", [(OWNER, TENANT, TENANT), (TENANT, OWNER)])
+async def test_a_guest_gets_no_credit_for_the_download_of_another_repository(nodes, order):
+    a = await Holder.start(nodes)
+    for repository in order:
+        a.repositories.expect(repository, Digest.of(SECRET), is_manifest=False, is_guest=True)
+
+    await a.add(PRIVATE, repository=OWNER)
+    await a.add(SECRET, repository=None)
+    await a.name(OWNER, PRIVATE)
+
+    assert a.offers(SECRET) == {OWNER}
+
+
 @pytest.mark.parametrize("root", [DECOY, index(manifest(LAYER), PRIVATE)], ids=["layer", "other platform"])
 async def test_an_image_gets_no_blob_that_arrives_later_not_even_after_a_restart(nodes, tmp_path, root):
     a = await Holder.start(nodes, state_dir=tmp_path)
