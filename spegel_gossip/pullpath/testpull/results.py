@@ -144,8 +144,11 @@ def result_of_error(host: FailedHost, error: ErrorChain, *, loses_settings: bool
             return Result.ANSWERED if host.login == NO_LOGIN else Result.REFUSED
         case _ if is_missing and host.failure.lacks_route:
             return Result.FAILED
-        case _ if is_missing or 400 <= error.status < 500:
+        case _ if is_missing:
             return Result.ANSWERED
+        case Cause.STATUS if 400 <= error.status < 500:
+            # A rate limit says nothing about who may have the image.
+            return Result.UNCLEAR if host.is_survey else Result.ANSWERED
         case Cause.PLAIN_TEXT:
             return result_of_content(host, "text/plain")
         case Cause.POLICY:

@@ -77,15 +77,20 @@ STATUS: Final = re.compile(
 
 _DIAL: Final = r"(?:proxyconnect tcp: )?dial tcp"
 _ERRNO: Final = (
-    r"(?:connect|read|write): (?:connection (?:refused|reset by peer|timed out)|broken pipe"
-    r"|no route to host|network is unreachable|operation not permitted)"
+    r"(?:(?:connect|read|write): (?:connection (?:refused|reset by peer|timed out)|broken pipe"
+    r"|no route to host|network is (?:unreachable|down)|operation not permitted|permission denied"
+    r"|invalid argument|cannot assign requested address)|socket: address family not supported by protocol)"
 )
+"""Go reports the error of a host's first address, which may be one of IPv6 on a node without IPv6."""
+
 _SOCKET_ERROR: Final = rf"(?:dial|read|write) (?:tcp|udp)(?: \S+)?: (?:{_ERRNO}|i/o timeout)"
 _LOOKUP_ERROR: Final = (
     rf"{_SOCKET_ERROR}|no such host|server misbehaving|i/o timeout|no answer from DNS server|lame referral"
     r"|Temporary failure in name resolution|Try again"
 )
-_PROXY_PHRASE: Final = r"Bad Gateway|Service Unavailable|Gateway Time-?out|unknown status code"
+_PROXY_PHRASE: Final = (
+    r"Internal Server Error|Unable to connect|Bad Gateway|Service Unavailable|Gateway Time-?out"
+)
 """Go reports a proxy's response to `CONNECT` by its phrase alone."""
 
 _ENDINGS: Final = {
@@ -101,6 +106,7 @@ _ENDINGS: Final = {
     Cause.DIAL_TIMEOUT: rf"{_DIAL}(?:: lookup)? \S+: i/o timeout",
     Cause.NO_CONNECTION: (
         rf"{_DIAL}(?: \S+: {_ERRNO}|: lookup \S+(?: on \S+)?: (?:{_LOOKUP_ERROR}))|{_PROXY_PHRASE}"
+        r"|proxyconnect tcp: (?:unexpected )?EOF"
     ),
     Cause.NO_RESPONSE: (
         rf"{_SOCKET_ERROR}|(?:unexpected )?EOF|http: server closed idle connection"
