@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -20,6 +21,9 @@ class LoginIdentity:
 
     is_own: bool = field(default=False, compare=False)
     """Whether containerd uses this login by itself, for every pull that has no secret."""
+
+    own_secrets: Mapping[str, PullLogin] | None = field(default=None, compare=False)
+    """That login for each host that has one, or None if it is unknown. It too may only go back."""
 
     host_key: str = field(default="", compare=False)
     """Stands for the headers and client certificates that this node sends with every pull."""

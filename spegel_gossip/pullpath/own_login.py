@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
+from spegel_gossip.interfaces.pulling import PullLogin
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.probes.login import NO_LOGIN, UNREADABLE_LOGIN, LoginIdentity, login_key
 from spegel_gossip.pullpath.containerd_config import config_toml
@@ -76,7 +77,8 @@ def login_in(table: Mapping[str, Any], registry: str, endpoints: Sequence[Regist
     `Authorization` is no login by itself, because nodes with different rights may well share it. It may
     still be an API key, so a secret's grant holds only together with it.
     """
-    logins = sorted({*_credentials(table, endpoints)})
+    by_host = dict(_credentials(table, endpoints))
+    logins = sorted({*by_host.values()})
     certificates = [Path(file).read_bytes() for one in endpoints for file, _ in one.client_files]
     headers = [(name, str(value)) for name, value in lowercase_keys(table.get("headers", {})).items()]
     headers = sorted({*headers, *(header for one in endpoints for header in one.headers)})
@@ -85,19 +87,22 @@ def login_in(table: Mapping[str, Any], registry: str, endpoints: Sequence[Regist
     if not (logins or certificates or "authorization" in dict(headers)):
         return replace(NO_LOGIN, host_key=host_key)
     key = login_key(registry, *(part for login in logins for part in login), *settings)
-    return LoginIdentity(key, is_own=True, host_key=host_key)
+    own = {host: PullLogin(*(part.decode(errors="replace") for part in one)) for host, one in by_host.items()}
+    return LoginIdentity(key, is_own=True, own_secrets=own, host_key=host_key)
 
 
-def _credentials(table: Mapping[str, Any], endpoints: Sequence[RegistryEndpoint]) -> Iterator[_Credentials]:
+def _credentials(
+    table: Mapping[str, Any], endpoints: Sequence[RegistryEndpoint]
+) -> Iterator[tuple[str, _Credentials]]:
     """Yield the login of each host, with containerd's precedence among the ways to write one."""
     by_host = {host: lowercase_keys(one).get("auth", {}) for host, one in table.get("configs", {}).items()}
     by_host |= {urlsplit(url).netloc or url: one for url, one in table.get("auths", {}).items()}
     for endpoint in endpoints:
-        auth = lowercase_keys(by_host.get(urlsplit(endpoint.url).netloc, {}))
+        auth = lowercase_keys(by_host.get(host := urlsplit(endpoint.url).netloc, {}))
         if auth.get("username"):
-            yield auth["username"].encode(), auth.get("password", "").encode(), b""
+            yield host, (auth["username"].encode(), auth.get("password", "").encode(), b"")
         elif auth.get("identitytoken"):
-            yield b"", b"", auth["identitytoken"].encode()
+            yield host, (b"", b"", auth["identitytoken"].encode())
         elif auth.get("auth"):
             username, _, password = base64.b64decode(auth["auth"].encode()).partition(b":")
-            yield username, password.strip(b"\0"), b""
+            yield host, (username, password.strip(b"\0"), b"")

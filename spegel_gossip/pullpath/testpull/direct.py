@@ -5,7 +5,8 @@ policy. So the error is the host's own. The host's `ca` and `skip_verify` reach 
 hosts.toml in the state directory, which has the same path on the node. Where it has not, the handshake fails,
 which proves nothing.
 
-The transfer service sends only a `HEAD`, and knows none of CRI's settings. See `is_exact`.
+The transfer service sends only a `HEAD`, and knows none of CRI's settings. The mirror passes on the login in
+containerd's configuration, but no header or client certificate. See `is_exact`.
 """
 
 import json
@@ -94,7 +95,9 @@ class DirectTester:
         return NameQuery(
             reference=f"{path}@{digest}" if digest else f"{path}:{name.tag}",
             scheme=url.scheme,
-            login=host.login.secret or PullLogin(),
+            login=host.login.secret or (host.login.own_secrets or {}).get(url.netloc, PullLogin()),
+            # CRI offers a pod's secret to any host, and its own login only to the host that it is for.
+            login_host="" if host.login.secret else url.netloc,
             hosts_dir=hosts_dir,
             headers={TEST_HEADER: str(mark)},
         )
@@ -134,7 +137,8 @@ def _result_of(name: Reference, host: FailedHost, error: PullFailedError) -> Res
 
 
 def _can_send(host: FailedHost) -> bool:
-    needs_cri = host.failure.is_download or (host.login.is_own and host.login.secret is None)
+    login = host.login
+    needs_cri = host.failure.is_download or (login.is_own and login.own_secrets is None)
     return not needs_cri and f"{urlsplit(host.endpoint.url).path}/".startswith("/v2/")
 
 

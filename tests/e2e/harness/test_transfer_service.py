@@ -4,6 +4,7 @@ import pytest
 
 from e2e.harness.behaviour import CHALLENGE, LOGIN, hang_up
 from lab.front import NOTICE, WEB_PAGE
+from spegel_gossip.probes.login import LoginIdentity
 from spegel_gossip.probes.results import Contact
 from spegel_gossip.pullpath.testpull.results import Result
 
@@ -48,6 +49,19 @@ def test_a_transfer_shows_a_challenge_and_sends_only_the_given_login(scene):
     assert not any(one.headers["Authorization"] for one in scene.front.requests)
     assert scene.test(login=LOGIN) is Result.ANSWERED
     assert scene.front.requests[-1].headers["Authorization"] == "Basic dXNlcjpwYXNzd29yZA=="
+
+
+def test_containerds_own_login_reaches_only_its_own_host(scene):
+    other = scene.serve()
+    scene.front.rule = other.rule = lambda one: None if one.headers["Authorization"] else CHALLENGE
+    own = LoginIdentity(
+        "own", is_own=True, own_secrets={scene.front.url.removeprefix("http://"): LOGIN.secret}
+    )
+
+    assert scene.test(login=own) is Result.ANSWERED
+    scene.front.rule = lambda one: (307, {"Location": other.url + one.path})
+    assert scene.test(login=own) is Result.REFUSED
+    assert {one.headers["Authorization"] for one in other.requests} == {None}
 
 
 def test_a_transfer_has_the_hosts_tls_settings_and_no_others(scene):
