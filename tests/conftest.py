@@ -59,6 +59,9 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "only_on(*names): needs one of these platforms or network plugins")
     config.addinivalue_line("markers", "from_kubernetes(release): needs this release, or a later one")
     config.addinivalue_line("markers", "before_kubernetes(release): needs an earlier release than this")
+    config.addinivalue_line(
+        "markers", "redirected: for a containerd that follows the mirror to the lab's registry"
+    )
     config.addinivalue_line("markers", "two_ways: for a containerd that pulls by its transfer service or not")
     config.addinivalue_line("markers", "slow: takes more than ten seconds; left to scripts/test all")
     config.addinivalue_line("markers", "matrix: covered elsewhere on every change; left to scripts/test all")

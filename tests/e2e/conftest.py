@@ -16,6 +16,7 @@ from lab.containerd import (
     SUPPORTED,
     ContainerdMissingError,
     containerd_build,
+    has_destination_policy,
 )
 from lab.kubelet import enable_cri
 from lab.shipped import ShippedNode
@@ -75,6 +76,8 @@ def _applies(item: pytest.Item, wanted: str) -> bool:
     version = item.callspec.params["containerd_version"]
     if not isinstance(version, str):
         return False  # pytest's placeholder for a file that runs on none of the versions
+    if item.get_closest_marker("redirected") and has_destination_policy(version):
+        return False
     return not item.get_closest_marker("two_ways") or _has_two_ways(version)
 
 

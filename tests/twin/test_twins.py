@@ -13,7 +13,6 @@ from twin.verdict import describe, judge
 LONG_EXAMPLES = (
     "blocked_images",
     "blocked_tag_hidden_from_guests",
-    "busy_registry",
     "cache_before_docker_hub",
     "distant_cache_before_a_wrong_default",
     "long_waits",
@@ -76,6 +75,8 @@ def test_drawn_pulls_differ_only_by_listed_exceptions(version, seed):
     [
         *((NEWEST, name) for name in ("outages", "moved_registries", "mistakes", "schemes")),
         (NEWEST, "authorization_header"),
+        (NEWEST, "busy_registry"),
+        matrix(OLDEST, "busy_registry"),
         (NEWEST, "decoys"),
         matrix(OLDEST, "decoys"),
         (NEWEST, "blocked_tag_beside_docker_hub"),

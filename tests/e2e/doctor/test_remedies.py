@@ -7,6 +7,7 @@ import pytest
 
 from kube.documents import code_block
 from lab import images
+from lab.containerd import has_destination_policy
 from lab.kubelet import pull
 from lab.platforms import (
     CERTS,
@@ -73,7 +74,9 @@ def test_a_file_that_a_script_skipped_because_the_mirror_had_created_it(lab, sta
     files = {str(SYSTEM_CAS): "", "/etc/containerd/ca.pem": lab.registry.authority.read_text()}
     listed = [f"--mirror-registry={HOST}"] if folder == HOST else []
     node, file = start(default_chart(files=files), more_flags=listed), f"{CERTS}/{folder}/hosts.toml"
-    assert "unknown authority" in pull(node, IMAGE).error
+    shown = "see containerd's log" if has_destination_policy(lab.build.version) else "unknown authority"
+    assert shown in pull(node, IMAGE).error
+    assert "unknown authority" in node.containerd.log.read_text()
 
     assert "have it overwrite it" in wait_for(node, f"{file}, which the mirror created")
     assert f"{file}, which the mirror created" in unwrapped(node.doctor(IMAGE)[1])

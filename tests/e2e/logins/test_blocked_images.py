@@ -6,7 +6,7 @@ import pytest
 
 from e2e.logins.private_images import POLICY, image_id
 from lab import images
-from lab.containerd import BOTH
+from lab.containerd import BOTH, has_destination_policy
 from lab.front import Front
 from lab.harbor import LOGIN, Harbor
 from lab.kubelet import back_off, outcome_of, pull, pulling
@@ -72,7 +72,8 @@ def test_a_blocked_image_stays_blocked_until_the_block_ends(
     back_off()
     outcomes += [pull(node, NAME, (f"robot${number}", "secret")) for number in range(3)]
 
-    assert [one for one in outcomes if f": {status} " not in one.error] == []
+    shown = "502" if has_destination_policy(lab.build.version) else status
+    assert [one for one in outcomes if f": {shown} " not in one.error] == []
 
     front.rule = Harbor(is_private=is_private)
     assert pull(node, NAME, LOGIN).image_id == image_id(IMAGE)
@@ -90,6 +91,7 @@ def failing_downloads(status, *, is_private):
 
 
 @pytest.mark.matrix
+@pytest.mark.redirected
 def test_a_rate_limit_that_probes_cannot_see_fails_no_pull_under_the_policy_login(lab, front):
     front.rule = failing_downloads(429, is_private=True)
 
@@ -107,6 +109,7 @@ def test_a_rate_limit_without_a_redirect_is_covered_on_the_retry(lab, front):
 
 
 @pytest.mark.matrix
+@pytest.mark.redirected
 def test_an_error_behind_the_login_is_covered_if_containerd_can_test_it(lab, front):
     front.rule = failing_downloads(503, is_private=True)
     node = start(lab, POLICY)

@@ -65,7 +65,7 @@ def test_a_download_earns_a_grant_with_which_doctors_remedy_for_a_lost_image_wor
 @pytest.mark.parametrize(
     ("response", "failures"),
     [
-        (429, 0),
+        pytest.param(429, 0, marks=pytest.mark.redirected),
         *(pytest.param(*one, marks=pytest.mark.matrix) for one in [(503, 1), (WEB_PAGE, 1)]),
     ],
 )
@@ -91,6 +91,7 @@ def test_peers_send_a_manifest_that_the_registry_fails_to_send(lab, held, respon
 
 
 @pytest.mark.matrix
+@pytest.mark.redirected
 def test_a_herd_shares_the_manifests_that_the_registry_sends_to_one_client_at_a_time(lab):
     boot(lab)
     name = lab.registry.push(image := images.index(10_502), "team/app", "v1")

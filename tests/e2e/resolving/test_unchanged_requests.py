@@ -105,8 +105,8 @@ def test_a_pause_takes_the_mirror_out_of_the_path(bench):
     file = node.hosts / "_default" / "hosts.toml"
 
     def settings():
-        """The restarted mirror has a new certificate, which also changes the checksum in the marker."""
-        return file.exists() and re.sub(r"(?s)# >>>[^\n]*|BEGIN.*END CERTIFICATE", "", file.read_text())
+        """The restarted mirror has a new key, which also changes the checksum in the marker."""
+        return file.exists() and re.sub(r"(?s)# >>>[^\n]*|BEGIN.*END PRIVATE KEY", "", file.read_text())
 
     written = settings()
     assert written

@@ -61,6 +61,12 @@ _NOT_WANTED = (
 )
 
 
+def has_destination_policy(version: str) -> bool:
+    """Return whether a release forbids the mirror's redirects to a private address, such as the lab's."""
+    release = tuple(map(int, re.findall(r"\d+", version)[:3]))
+    return release >= (2, 4, 4) or (2, 3, 9) <= release < (2, 4) or (2, 0, 15) <= release < (2, 1)
+
+
 class ContainerdMissingError(RuntimeError):
     """The requested containerd version is not installed. The message explains how to install it."""
 

@@ -11,6 +11,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import urlsplit
 
 from lab.registry import REGISTRY_PORT
+from lab.tokens import TOKEN_PORT
 
 WEB_PAGE = "web page"
 """A rule's result that stands for a maintenance page with status 200."""
@@ -60,7 +61,7 @@ class Front(ThreadingHTTPServer):
 
     block_on_close = False
 
-    def __init__(self, registry, tls=None):
+    def __init__(self, registry, tls=None, *, upstream_port=REGISTRY_PORT):
         super().__init__(("", 0), _Handler, bind_and_activate=False)
         self.socket.close()
         self.namespace, self.tls = registry.namespace, tls
@@ -72,6 +73,11 @@ class Front(ThreadingHTTPServer):
         """Returns a status, `(status, headers[, body])`, `WEB_PAGE`, or None to forward the request."""
         self.omitted_header = ""
         self.api_root = "/v2/"
+        self.upstream_port = upstream_port
+        self.tokens = (
+            Front(registry, tls, upstream_port=TOKEN_PORT) if tls and upstream_port != TOKEN_PORT else None
+        )
+        """Stands in for the token service, because containerd does not go from HTTPS to plain HTTP."""
         self.namespace.run("iptables", "-A", "INPUT", "-p", "tcp", "--dport", str(self.port), "-j", "ACCEPT")
         threading.Thread(target=self.serve_forever, args=(0.05,), daemon=True).start()
 
@@ -79,6 +85,8 @@ class Front(ThreadingHTTPServer):
         """Refuse further connections."""
         self.shutdown()
         self.server_close()
+        if self.tokens:
+            self.tokens.close()
 
     @contextmanager
     def intercepting(self, rule):
@@ -110,7 +118,8 @@ class _Handler(BaseHTTPRequestHandler):
         request = Request(self.client_address[0], self.command, path, self.headers)
         self.server.requests.append(request)
         if (verdict := self.server.rule(request)) is None:
-            self._forward(path.replace(self.server.api_root, "/v2/", 1))
+            is_for_token = self.server.upstream_port == TOKEN_PORT
+            self._forward(self.path if is_for_token else path.replace(self.server.api_root, "/v2/", 1))
             return
         self._respond(*(verdict if isinstance(verdict, tuple) else (verdict, {})))
 
@@ -131,7 +140,7 @@ class _Handler(BaseHTTPRequestHandler):
 
     def _forward(self, path):
         namespace = self.server.namespace
-        with closing(namespace.http(namespace.address, REGISTRY_PORT)) as upstream:
+        with closing(namespace.http(namespace.address, self.server.upstream_port)) as upstream:
             # Distribution sends an `Accept` header for each media type.
             headers = {name: ", ".join(self.headers.get_all(name)) for name in self.headers}
             upstream.request(self.command, path, headers=headers)
@@ -139,10 +148,14 @@ class _Handler(BaseHTTPRequestHandler):
             self.send_response_only(response.status)
             for name, value in response.getheaders():
                 if name != self.server.omitted_header:
-                    self.send_header(name, value)
+                    self.send_header(name, self._with_own_realm(value))
             self.end_headers()
             while chunk := response.read(65_536):
                 self.wfile.write(chunk)
+
+    def _with_own_realm(self, value):
+        realm, tokens = f"http://{self.server.namespace.address}:{TOKEN_PORT}", self.server.tokens
+        return value.replace(realm, tokens.url) if tokens else value
 
     def log_message(self, *_):
         pass
