@@ -194,9 +194,11 @@ slow_holder_after_a_slow_spell = Scenario(
 fast_holder_pauses_beside_a_slow_registry = Scenario(
     (FAST,) * 3,
     (*SAMPLES, EARLIER, ONE),
-    (*measuring_pulls(), Pull(0, 1, EARLIER.name), *herd(ONE, [1]), NodeFault(6.5, 0, "mirror hangs", 6)),
+    (*measuring_pulls(), Pull(0, 1, EARLIER.name), *herd(ONE, [1]), NodeFault(6.5, 0, "mirror hangs", 5)),
     (Registry(rate=25),),
 )
+"""After a longer pause, the order of SWIM's probes decides whether the holder is declared dead first."""
+
 BRIEF = replace(EARLIER, layers=layers("brief", 6 * MB))
 slow_holder_after_a_brief_fast_pull = replace(slow_holder_and_unmeasured_registry, images=(BRIEF, LAYER))
 SIXTY = Image("registry.test/sixty:v1", layers("sixty", *[MB] * 60), held_by=(0,))

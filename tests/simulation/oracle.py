@@ -316,7 +316,8 @@ class _Judge:
             return None
         failures = [one for one in failures if not self._lacks_runtime(one)]
         # Without cover, chance decides who gets a turn at the manifest, as it does without mirrors.
-        has_cover = self._scenario.can_redirect and self._policy != "registry"
+        lacks_cover = self._policy == "registry" or (self._policy == "public" and self._is_private)
+        has_cover = self._scenario.can_redirect and not lacks_cover
         is_lottery = self._scenario.registry(self._registry).manifest_turn and not has_cover
         if not failures or is_lottery or self._timing.meets_later_fault():
             return LATER_FAULT

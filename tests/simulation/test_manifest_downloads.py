@@ -152,7 +152,7 @@ def test_a_herd_shares_the_manifests_that_the_registry_sends_to_one_client_at_a_
     pulls = (Pull(0, node, NAME, has_login=True) for node in range(4))
     registries = (Registry(has_logins=True, manifest_turn=turn),)
     scenario = Scenario((Node(),) * 4, (replace(NEW, is_private=is_private),), (*pulls,), registries, age=3)
-    verdict = judge(scenario)
+    verdict = judge(replace(scenario, settings=(("resolve-policy", ".*=login"),) * is_private))
 
     assert [[bool(one.digest) for one in pull] for pull in verdict.mirrored.pulls.values()] == [[True]] * 4
     assert verdict.findings == []
