@@ -90,6 +90,9 @@ def explain_failure(evidence: Evidence) -> Answer:
     elif cause.is_hidden and _may_stand_in(probe, evidence):
         answer = _of_probe(probe, evidence)
         answer = _adding(answer, f"that is the result of {test}, because the pod's own error is hidden")
+    elif error.is_declined and probe["code"] == "denied":
+        inference = f"the pod's own error is hidden, but {test} reaches the registry, which wants a login"
+        answer = _adding(in_words(BY_CODE["denied"], evidence), f"that is the likely cause: {inference}")
     elif cause.is_hidden:
         answer = _adding(in_words(cause, evidence), f"{test} without a login says: {probe['reason']}")
     elif not status or probe["values"].get("status") != str(status):

@@ -27,7 +27,7 @@ from kubelab.programs import program
 from kubelab.runtime import PAUSE_IMAGE
 from lab import images
 from lab.built import image_archive
-from lab.containerd import NEWEST
+from lab.containerd import WITHOUT_POLICY
 from lab.process import CommandError, run, wait_until
 from lab.registry import HOST, PASSWORD, USER
 from lab.stock_registry import BLOB_HOST, SYSTEM_CAS
@@ -306,8 +306,9 @@ def _pod(name, registry, node):
 
 @pytest.fixture(scope="module")
 def answers(new_cluster):
-    # With its default config_path, containerd would read no hosts.toml.
-    cluster = new_cluster(nodes=1, containerd=NEWEST, api_server_flags=[_IMAGE_VOLUMES])
+    # With its default config_path, containerd would read no hosts.toml. With a destination policy, most of
+    # these errors would be hidden, because the lab's registry has a private address.
+    cluster = new_cluster(nodes=1, containerd=WITHOUT_POLICY, api_server_flags=[_IMAGE_VOLUMES])
     with ExitStack() as stack:
         scene = Scene(stack.enter_context(cluster), stack)
         scene.hold_images()

@@ -28,6 +28,9 @@ OLDEST = "debian"
 NEWEST = "2.4.4"
 SUPPORTED = (OLDEST, "1.7.36", "2.0.15", "2.1.9", "2.2.10", "2.3.9", NEWEST)
 
+WITHOUT_POLICY = "2.4.3"
+"""The last release that follows the mirror's redirects to a private address."""
+
 BOTH = (OLDEST, NEWEST)
 """Versions for tests whose outcome depends on containerd's behaviour."""
 

@@ -236,7 +236,7 @@ def test_a_probe_stands_in_for_a_hidden_error(explained):
     ("error", "probe", "secrets", "cause"),
     [
         (HIDDEN, probed("denied", status=401), [], "denied"),
-        (HIDDEN, probed("denied", status=401), ["regcred"], "hidden"),
+        (HIDDEN, probed("denied", status=401), ["regcred"], "denied"),
         (HIDDEN, probed("not-found", status=404), ["regcred"], "hidden"),
         (HIDDEN, probed("untested"), [], "hidden"),
         (HIDDEN, HEALTHY_REGISTRY, [], "hidden"),
