@@ -130,7 +130,8 @@ def _result_of(name: Reference, host: FailedHost, error: PullFailedError) -> Res
     chain = read_error(error.own_words)
     result = result_of_error(host, chain, loses_settings=host.has_node_settings)
     # A cache may fail or refuse only because it does not learn which registry is meant.
-    is_status = result in {Result.SERVER_ERROR, Result.ANSWERED}
+    # A survey's refusal stands, because it unlocks nothing.
+    is_status = result is Result.SERVER_ERROR or (result is Result.ANSWERED and not host.is_survey)
     if is_status and _lacks_query(name, host) and not chain.is_at_token:
         return Result.NOT_REDIRECTED
     return result
