@@ -3,6 +3,7 @@
 results      what a test is about, and what containerd's error proves
 direct       asks the host through the transfer service of containerd 2.x
 through_cri  asks it through CRI and a redirect, for containerd 1.x and for what `direct` cannot send
+unmasking    repeats a failed test of `doctor` directly, if the mirror's advice has hidden the error
 
 A test asks for a random digest, which no registry has. A test of a login, and a survey, ask for the real name
 instead, because a registry may fail or refuse only for images that it has.

@@ -22,7 +22,7 @@ from spegel_gossip.interfaces.pulling import PullFailedError, PullLogin, PullPro
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import DOCKER_HUB, Reference
-from spegel_gossip.probes.results import Contact, query_for
+from spegel_gossip.probes.results import NO_RESULT, Contact, query_for
 from spegel_gossip.pullpath.hosts.disk import HOSTS_FILE
 from spegel_gossip.pullpath.hosts.plan import DEFAULT_FOLDER
 from spegel_gossip.pullpath.testpull.results import (
@@ -83,6 +83,12 @@ class DirectTester:
             result = Result.GOT_FURTHER
         report(name, host, Route.DIRECT, result, detail)
         return result
+
+    async def request_absent(self, name: Reference, endpoint: RegistryEndpoint) -> None:
+        """Ask a host for a random digest as a guest, and raise containerd's `PullFailedError`."""
+        host = FailedHost(endpoint, NO_RESULT, others=())
+        if (repository := endpoint.repository_for(name.repository)) is not None and _can_send(host):
+            await self._resolver.resolve(name, await self._query(name, repository, host))
 
     async def _query(self, name: Reference, repository: str, host: FailedHost) -> NameQuery:
         url, mark = urlsplit(host.with_scheme.url), random_digest()
