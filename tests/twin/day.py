@@ -236,6 +236,12 @@ class Day:
         with self._failing(Fault(503)):
             assert self.pull(self.mirrored, old)
         assert self.pull(self.mirrored, old)
+        # The transfer service cannot test for a lost route, so CRI does.
+        with self._failing(Fault("no route")):
+            self.pull(self.mirrored, old)
+            back_off()
+            assert self.pull(self.mirrored, old)
+        assert self.pull(self.mirrored, old)
 
     def _full_disk(self):
         usage = shutil.disk_usage(self.disk)

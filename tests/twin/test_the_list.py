@@ -37,7 +37,7 @@ ROWS = {
     "Test pull": {
         "failed pull": r"outage: calls ImageService/PullImage for \S+@sha256:\w+",
         "transfer": "outage: calls (Transfer/Transfer|Streaming/Stream) for anything",
-        "outage": f"outage: a test pull sends ((HEAD|GET) {_MANIFEST}|GET /token)",
+        "outage": f"outage: a test pull sends ((HEAD|GET) {_MANIFEST}|GET /token|GET /v2/)",
         "own login": f"outage: a test pull sends ((HEAD|GET) {_MANIFEST}|(GET|POST) /token) with a login",
     },
     "Repeat": {
