@@ -4,6 +4,7 @@ import json
 import math
 from collections import deque
 from functools import partial
+from types import SimpleNamespace
 
 import grpc
 import trio
@@ -40,7 +41,7 @@ class CallError(grpc.RpcError):
         return self.args[0]
 
     def details(self):
-        return self.args[0].name
+        return self.args[1] if len(self.args) > 1 else self.args[0].name
 
 
 class _Call:
@@ -117,18 +118,14 @@ class Channel:
 
     def unary_unary(self, path, **_codecs):
         method = partial(self._call, path)
-        method.future = self._start_pull
+        method.future = lambda *_, **__: SimpleNamespace(result=_refuse_test_pull, cancel=lambda: None)
         return method
-
-    def _start_pull(self, _request, **_options):
-        """The model cannot pull by digest, so it makes no test pulls."""
-        raise CallError(Code.UNIMPLEMENTED)
 
     def unary_stream(self, path, **_codecs):
         return partial(self._stream, path)
 
     def stream_stream(self, path, **_codecs):
-        return self._start_pull if ".streaming." in path else self.unary_stream(path)
+        return _refuse_test_pull if ".streaming." in path else self.unary_stream(path)
 
     def _call(self, path, request, timeout=None, metadata=()):
         call = _Call(self, timeout, metadata)
@@ -327,6 +324,11 @@ class Channel:
         _find(self.containerd.snapshots, request.key)
         del self.containerd.snapshots[request.key]
         return Empty()
+
+
+def _refuse_test_pull(*_request, **_options):
+    """The model cannot pull by digest, so it responds like a containerd that lacks the service."""
+    raise CallError(Code.UNIMPLEMENTED, "unknown service for test pulls")
 
 
 def _find(table, key):
