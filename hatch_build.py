@@ -5,8 +5,6 @@ the fields that it uses. protoc maps that directory onto the import path of the 
 generated code uses absolute imports. The hook runs for both wheels and editable installs.
 """
 
-from __future__ import annotations
-
 import re
 from importlib import metadata
 from importlib.resources import files

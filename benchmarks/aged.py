@@ -4,8 +4,6 @@ The parts are `ours`, and `before` for the checkout at $BEFORE. `aged_mirror.py`
 process in stages, so each figure includes the earlier ones. The targets add the buffers that `memory` saved.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from contextlib import ExitStack

@@ -5,8 +5,6 @@ entry, it writes an entry of the same shape into the table. It imports nothing f
 would count as the mirror's memory.
 """
 
-from __future__ import annotations
-
 import gc
 import hashlib
 import itertools

@@ -15,8 +15,6 @@ program has the same weight.
 Each part ends in `-ours`, or in `-before` for the checkout at $BEFORE.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator, Sequence

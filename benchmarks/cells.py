@@ -1,7 +1,5 @@
 """Formats saved figures for the cells of a table."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from statistics import median
 

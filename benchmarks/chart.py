@@ -1,7 +1,5 @@
 """Draws docs/benchmark.svg from the results of `rollouts`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from benchmarks.harness import ROOT

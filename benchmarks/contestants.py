@@ -6,8 +6,6 @@
 - `before`: the checkout at $BEFORE.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager

@@ -10,8 +10,6 @@ In `relay`, one node reads from one holder. `packets` is the same with single pa
 $TMPDIR must accept RWF_NOWAIT, as ext4 does. On tmpfs every piece is read by a thread.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

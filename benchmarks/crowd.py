@@ -4,8 +4,6 @@ Each stub has its own name, port and keys. The stubs acknowledge pings and adver
 push-pulls. They ping the real node once per second, which is the rate in a cluster of any size.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import time

@@ -8,8 +8,6 @@ in `ours`, or in `before` for the checkout at $BEFORE.
 - `tunnel`: no zones. A neighbour and a node behind 40 ms and 100 Mbit/s both hold the image.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor

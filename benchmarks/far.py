@@ -11,8 +11,6 @@ for this checkout with that policy, or `before` for the checkout at $BEFORE.
 Each pull is the first on its node for over 10 s, so that no earlier check of the registry serves it.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import defaultdict

@@ -9,8 +9,6 @@ gives it. Each mirror is probed and scraped as the kubelet and Prometheus would.
 after a request for the status page.
 """
 
-from __future__ import annotations
-
 import json
 import tempfile
 import time

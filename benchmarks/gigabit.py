@@ -5,8 +5,6 @@ has its own cluster, and they take turns, so that a change in the machine's spee
 one untimed herd, each round has the cases `cold`, `lone` and `held` of `rollouts`.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from contextlib import ExitStack
 from statistics import median

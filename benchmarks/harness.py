@@ -6,8 +6,6 @@ A target is a limit that guards against a regression. A missed one changes the e
 `--strict`, because the cause may be a slow machine. README.md must list each miss that is saved.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

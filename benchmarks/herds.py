@@ -7,8 +7,6 @@ image, and three pull it. Our mirrors start anew for each pull, so each herd is 
 `first_herds` repeats `three` seven times in each round, because extra copies are rare. It runs only `ours`.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

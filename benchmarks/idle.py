@@ -4,8 +4,6 @@ Part `8` runs eight real nodes. Part `1000` runs one real node among 999 stub me
 empty containerd. If $BEFORE names a checkout, a cluster of that release runs at the same time.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -6,8 +6,6 @@ times node B's pull through CRI. The parts are `slow_route`, `queued`, `hanging`
 `corrupt`. Needs cgroup v1.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

@@ -3,8 +3,6 @@
 The parts are the cluster sizes, `10` and `100`. Machine load does not affect them.
 """
 
-from __future__ import annotations
-
 import gc
 import random
 from collections.abc import Callable, Iterator

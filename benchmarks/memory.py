@@ -7,8 +7,6 @@ that their buffers grow, and then all readers crawl. Its containerd then slowly 
 `lone` is one stream, nearby and with a round trip of 30 ms. Clients use TLS if the release offers it.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import socket

@@ -9,8 +9,6 @@ Spegel), default, hints_gone, instant_network, preloaded, systemd, systemd_outag
 Run scripts/make k3s and scripts/image first.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterable, Sequence

@@ -5,8 +5,6 @@ parts are `holder_pauses`, `containerd_pauses`, `registry_pauses`, `registry_slo
 `lease_holder_pauses`, `late_responses`, `unmeasured`, `thin_uplink` and `shared_uplink`.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

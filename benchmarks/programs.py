@@ -1,7 +1,5 @@
 """Runs mirrors and containerd on loopback, and reads what their processes use."""
 
-from __future__ import annotations
-
 import base64
 import ctypes
 import os

@@ -1,7 +1,5 @@
 """Times simultaneous pulls by real containerds, for the cases of `herds`, `uneven` and `cost`."""
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 from collections.abc import Mapping, Sequence

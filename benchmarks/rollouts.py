@@ -10,8 +10,6 @@ follow. `cold`: all pull a third image. `new node`: a fifth node joins, and pull
 $LABS clusters run side by side (default: 1).
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections import defaultdict

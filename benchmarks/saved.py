@@ -1,7 +1,5 @@
 """Reads the saved results, and keeps track of the runs that they came from."""
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Images with given layer sizes, made of this machine's files."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """The figures in the README: five rows that are a fair sample, and the sentences around them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from benchmarks import shapes

@@ -4,8 +4,6 @@
 `fresh` are 200 small clusters, and in `fresh` no node has measured the registry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from statistics import median

@@ -4,8 +4,6 @@ Each table replaces the lines between `<!-- results:NAME -->` and `<!-- end -->`
 yields its header and then its rows. The names in `PARAGRAPHS` give a paragraph instead.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path

@@ -6,8 +6,6 @@ and our mirrors then pull a second image. Otherwise all nodes start together. Th
 `no_mirror`, `spegel` and `ours`.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

@@ -12,8 +12,6 @@ A wave pulls through CRI, 1 s after the previous one has finished. The registry 
 $LABS clusters run side by side (default: 2). If $LOGS names a directory, it gets the mirrors' debug logs.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

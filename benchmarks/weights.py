@@ -1,7 +1,5 @@
 """Divides the CPUs among a benchmark's programs by weight, as the kubelet does. Needs cgroup v1."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress

@@ -4,8 +4,6 @@ Errors have separate classes only if callers handle them differently. An uncaugh
 `SpegelGossipError` is a bug.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ System packages are identified by the records that scanners also read, and Pytho
 METADATA. Both are read from the archive itself, so packages removed during the build are not listed.
 """
 
-from __future__ import annotations
-
 import email
 import json
 import sys

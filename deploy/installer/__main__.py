@@ -1,7 +1,5 @@
 """The installer behind scripts/install. It inspects the cluster before it builds or changes anything."""
 
-from __future__ import annotations
-
 import json
 import tempfile
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Asks the API server what it would make of an object, with a server-side dry run."""
 
-from __future__ import annotations
-
 import copy
 import json
 import re

@@ -1,7 +1,5 @@
 """Access to a cluster, through kubectl and helm."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

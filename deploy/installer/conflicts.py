@@ -1,7 +1,5 @@
 """Explains why Helm 4 refuses an upgrade: a field of the release was edited by something other than Helm."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Keeps what the mirror stores clear of the kubelets' thresholds."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Sequence
 from dataclasses import replace

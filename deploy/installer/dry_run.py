@@ -1,7 +1,5 @@
 """`--dry-run`: reports what the API server would refuse or change. Only a certain refusal is an error."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Builds the image for each architecture, and pushes them under one tag."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import sys

@@ -1,7 +1,5 @@
 """The chart's `image` values, which name the image that the installer pushes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """The cluster's name, which keeps two clusters apart even if they share a key and reuse an address."""
 
-from __future__ import annotations
-
 import re
 import uuid
 from collections.abc import Mapping, Sequence

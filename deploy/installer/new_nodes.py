@@ -1,7 +1,5 @@
 """Whether new nodes get their first images from peers, and how this cluster can make them."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """What the Node objects tell: the platform, and where the mirror can run."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import click

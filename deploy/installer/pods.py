@@ -1,7 +1,5 @@
 """Why a pod fails, and commands that run in pods."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

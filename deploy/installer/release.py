@@ -1,7 +1,5 @@
 """The Helm release: its state, and rendering and writing it."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Follows a rollout until the mirror runs on every ready node."""
 
-from __future__ import annotations
-
 import math
 import shlex
 import time

@@ -1,7 +1,5 @@
 """The first step of a first install: the mirror runs on one node, which must still pull images."""
 
-from __future__ import annotations
-
 import copy
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Chart values: those that the installer suggests, and the user's."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

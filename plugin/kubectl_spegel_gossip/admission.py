@@ -4,8 +4,6 @@ A LimitRange, an admission plugin or a webhook can change a pod, and neither the
 DaemonSet show that.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Iterator

@@ -4,8 +4,6 @@ The connections travel through a session, like every command. Unlike `kubectl po
 further right, and it continues on another pod when an upgrade replaces the first.
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Combines the kubelet's and the mirror's accounts of a pull into a source and one reason, without I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final

@@ -1,7 +1,5 @@
 """`doctor`: the mirrors' own checks, and those that need the API server."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -3,8 +3,6 @@
 `doctor` and the installer read the kubelets' settings with the user's rights, which a mirror lacks.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import time

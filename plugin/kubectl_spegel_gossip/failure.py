@@ -1,7 +1,5 @@
 """Ranks the evidence about a failed pull, and words the cause that it supports, without I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property

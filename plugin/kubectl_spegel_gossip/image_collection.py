@@ -4,8 +4,6 @@ These are never failures, and the installer raises no floor for them. A floor ab
 up much of the disk, so the operator chooses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass
 

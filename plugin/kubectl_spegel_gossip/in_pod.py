@@ -11,8 +11,6 @@ With a terminal it mixes standard error into standard output, and takes over the
 The file uses only the standard library, and so works with the image of every release.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Runs kubectl, and turns its failures into one sentence with the next step."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -4,8 +4,6 @@ The status decides whether an image has arrived, and the events only add times a
 missing: they expire, and the kubelet drops most of a pod's events after about 25 of one type.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

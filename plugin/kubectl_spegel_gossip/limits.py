@@ -9,8 +9,6 @@ doctor, why   x  x  x  x
 all others    x  x  x  x  x
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

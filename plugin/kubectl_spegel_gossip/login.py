@@ -6,8 +6,6 @@ The calls then use a copy of the context, whose plugin only prints the credentia
 keeps the credential off the disk and off command lines.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -4,8 +4,6 @@ The exit code is that of the command in the pod. The plugin itself exits with 1 
 after invalid usage.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import sys

@@ -1,7 +1,5 @@
 """What a mirror knows about one image, from the JSON of its `explain` and `doctor IMAGE`, without I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property

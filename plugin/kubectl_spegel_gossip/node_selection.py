@@ -1,7 +1,5 @@
 """Resolves the selector of `prefetch` on the laptop, so that the mirror needs no right to list Nodes."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import click

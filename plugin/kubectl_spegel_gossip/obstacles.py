@@ -1,7 +1,5 @@
 """Quotes what keeps a pod from running, other than its images, without I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The flags that choose a cluster, a release and a node. They may stand before or after the command."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Prints text, sizes and times in the same style as the commands in the pod."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

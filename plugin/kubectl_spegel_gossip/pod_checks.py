@@ -3,8 +3,6 @@
 The mirrors cannot report this themselves: they do not talk to the API server.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final

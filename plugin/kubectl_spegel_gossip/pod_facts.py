@@ -1,7 +1,5 @@
 """Reads times and reasons from a pod's events and its containers' statuses, without I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -3,8 +3,6 @@
 The words name Secrets and the registries in them, and never a username or a password.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final

@@ -4,8 +4,6 @@ Those rules are stricter than Docker's. A prefetch that a pod with the same Secr
 hide the mistake. Logins for other images stay on this machine, and no message quotes a Secret's values.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -1,7 +1,5 @@
 """Finds the releases of the chart in a cluster, and their pods."""
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Sequence
 from dataclasses import dataclass

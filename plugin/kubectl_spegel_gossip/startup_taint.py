@@ -3,8 +3,6 @@
 None of this needs a mirror, because the taint and its policy can outlast the release.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

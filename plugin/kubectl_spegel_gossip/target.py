@@ -1,7 +1,5 @@
 """The cluster, the release and the mirrors that a command acts on."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import dataclass, replace
 from functools import cached_property

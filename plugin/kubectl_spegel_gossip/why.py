@@ -1,7 +1,5 @@
 """`why POD`: how each image of a pod arrived."""
 
-from __future__ import annotations
-
 import dataclasses
 import difflib
 import time

@@ -6,8 +6,6 @@ the other locked versions rule that out, no version stays locked, and pip may bu
 Any other failure unlocks nothing, because it may pass. The user then decides with PACKAGE_VERSIONS.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -12,8 +12,6 @@ Holders check nothing. A pull simply never learns of the nodes that have a blob 
 `routing/lookup/holdings.py` keeps the proofs.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

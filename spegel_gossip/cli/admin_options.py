@@ -1,7 +1,5 @@
 """The options and arguments of the commands that call a running node's admin API."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import wraps
 from pathlib import Path

@@ -5,8 +5,6 @@ through a headless Service and waits until every port is open. This tells Helm w
 without access to the API server. While a step fails, the port stays closed, so the Job names that node.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

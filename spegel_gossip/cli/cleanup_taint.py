@@ -3,8 +3,6 @@
 It runs the remover of `kube/taint_remover.py`.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 

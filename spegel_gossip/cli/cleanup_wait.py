@@ -1,7 +1,5 @@
 """`spegel-gossip cleanup wait`: wait until the uninstall hook has finished on every node."""
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Sequence

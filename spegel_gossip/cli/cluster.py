@@ -1,7 +1,5 @@
 """Commands about the whole cluster: `images`, and the output of `doctor --cluster`."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The commands `pause`, `resume` and `outage`, which hold on every node of the cluster."""
 
-from __future__ import annotations
-
 import difflib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`spegel-gossip doctor`: diagnose a node or the cluster."""
 
-from __future__ import annotations
-
 import json
 import os
 import platform

@@ -1,7 +1,5 @@
 """`spegel-gossip explain`: where a pull would get each blob of an image, and why."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from itertools import takewhile

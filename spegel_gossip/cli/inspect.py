@@ -1,7 +1,5 @@
 """The commands that show a running node's state: `status`, `members`, `ring`, `holders` and `leases`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`spegel-gossip keyring`: generates and rotates cluster keys."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import BinaryIO
 

@@ -1,7 +1,5 @@
 """Opens OCI image layouts and archives for the commands, finds images in them, and implements `gc`."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 import time

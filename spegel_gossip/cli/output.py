@@ -1,7 +1,5 @@
 """Terminal and JSON output, and the options that several commands share."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """`spegel-gossip prefetch`: pull an image onto nodes ahead of use."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -1,7 +1,5 @@
 """Runs `pull` as a subprocess of `LayoutPuller`, with an exit status that identifies the kind of failure."""
 
-from __future__ import annotations
-
 import sys
 
 from spegel_gossip.cli.output import print_line

@@ -1,7 +1,5 @@
 """The command `purge`, which makes the cluster forget a tag."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -1,7 +1,5 @@
 """`spegel-gossip run`, and the logging setup and signal handling that other commands share."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import signal

@@ -1,7 +1,5 @@
 """`spegel-gossip serve`: serves an image layout as a read-only registry."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path

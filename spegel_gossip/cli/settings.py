@@ -3,8 +3,6 @@
 The `config` package defines their names, defaults and parsers.
 """
 
-from __future__ import annotations
-
 import difflib
 import os
 from collections.abc import Callable, Collection, Mapping, Sequence

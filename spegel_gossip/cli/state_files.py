@@ -3,8 +3,6 @@
 Other programs may use the directory too. No release writes a symlink, so none is followed or deleted.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """`spegel-gossip top`: a live view of one node in the terminal."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

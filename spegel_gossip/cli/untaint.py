@@ -1,7 +1,5 @@
 """`spegel-gossip untaint`: removes a new Kubernetes node's startup taint once its mirror is ready."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

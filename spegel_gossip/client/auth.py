@@ -1,7 +1,5 @@
 """Registry authentication: answers a challenge with basic auth or a bearer token."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """Timeouts, retry limits and concurrency of the registry client."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Registry credentials from the command line, Docker's config.json and credential helpers."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -1,7 +1,5 @@
 """Errors of the registry client, and the mapping from HTTP statuses to them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from email.utils import parsedate_to_datetime
 from http import HTTPStatus

@@ -1,7 +1,5 @@
 """Loads and verifies manifests, walks an image's manifest tree and selects a platform."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Protocol

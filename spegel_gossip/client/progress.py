@@ -1,7 +1,5 @@
 """Progress reporting for pulls and pushes, and timeouts for slow operations."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable
 from enum import Enum

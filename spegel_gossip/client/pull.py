@@ -3,8 +3,6 @@
 The manifests are stored first, then the blobs are downloaded concurrently, and the tag is written last.
 """
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Sequence

@@ -7,8 +7,6 @@ referrers API, the client must add that manifest to an index tagged with the ima
 can find it (distribution-spec, "Pushing Manifests with Subject").
 """
 
-from __future__ import annotations
-
 import json
 import random
 import re

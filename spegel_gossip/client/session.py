@@ -1,7 +1,5 @@
 """Sends registry requests, handling redirects, authentication and timeouts."""
 
-from __future__ import annotations
-
 import math
 import re
 import time

@@ -3,8 +3,6 @@
 Retries use bounded exponential backoff with jitter, unless the registry sends Retry-After.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Wraps httpx and translates its exceptions into client errors."""
 
-from __future__ import annotations
-
 import os
 import socket
 import ssl

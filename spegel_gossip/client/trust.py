@@ -4,8 +4,6 @@ Docker and Podman keep a directory per registry, named by host and port. In it, 
 registry, and `NAME.cert` with `NAME.key` is a client certificate.
 """
 
-from __future__ import annotations
-
 import os
 import ssl
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Joins the groups of settings, and adds the rules that involve several groups."""
 
-from __future__ import annotations
-
 import dataclasses
 import ipaddress
 from dataclasses import dataclass

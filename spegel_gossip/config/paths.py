@@ -1,7 +1,5 @@
 """Startup checks of the files and directories that the settings refer to."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Attaches a flag name, a parser and a help text to each field of the node's configuration."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The settings of the content store, and of the copies that the mirror keeps in it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

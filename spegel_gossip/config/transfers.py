@@ -1,18 +1,13 @@
 """The settings of transfers between nodes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from spegel_gossip.config import setting, values
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.transfer.config import TransferConfig
-
-if TYPE_CHECKING:
-    from spegel_gossip.net.wire.tls import TlsFiles
-
+lazy from spegel_gossip.net.wire.tls import TlsFiles
 
 # Defaults are read from an instance, because the class attributes of a slotted dataclass are descriptors.
 _TRANSFER: Final = TransferConfig()

@@ -4,8 +4,6 @@ A node without peers is ready, because otherwise the first node of a cluster nev
 containerd is down stays ready while the content is readable on disk.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 

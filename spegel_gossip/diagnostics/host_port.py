@@ -1,7 +1,5 @@
 """Checks the hostPort of a mirror in the pod network: containerd reaches it, and no other client does."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import replace

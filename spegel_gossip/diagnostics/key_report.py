@@ -1,7 +1,5 @@
 """Merges the owners' responses about a blob or tag into the JSON of `explain`, `holders` and `ring`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec import structs

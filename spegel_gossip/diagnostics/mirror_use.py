@@ -10,8 +10,6 @@ lists the mirror. Without that entry, a mirror in the host's network passes the 
 request since containerd started.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ containerd never downloads a layer that it has already unpacked. If it discarded
 mirror could keep it, no pull on this node brings it back. Every later release then lacks outage cover too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Logs one line per pulled image, counts its bytes, and notes which slow pulls wait for the registry."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

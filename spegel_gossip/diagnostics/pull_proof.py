@@ -7,8 +7,6 @@ The pulls go through CRI, as the kubelet's do. The mirror declines them, and the
   names. What containerd does after that, such as running an image verifier, says nothing about the mirror.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Set
 from contextlib import asynccontextmanager

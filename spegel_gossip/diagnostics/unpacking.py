@@ -5,8 +5,6 @@ snapshot's name ends with the layer's chain ID. After a failure, the next garbag
 pull's manifest. Beside a remote snapshotter, only that deletion shows a failure.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence, Set
 from contextlib import closing, suppress
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ among them may block an image, so containerd must ask it. A probe cannot tell wh
 lacks the pod's login, and makes a cold cache download the manifest a second time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 from urllib.parse import urlsplit

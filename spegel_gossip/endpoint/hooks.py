@@ -1,7 +1,5 @@
 """The parts of the node that the endpoint consults before it responds to the container runtime."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Protocol

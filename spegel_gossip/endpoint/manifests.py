@@ -1,7 +1,5 @@
 """Loads manifests by digest. Each is verified before it is served or cached, because a client acts on it."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Mapping
 from contextlib import aclosing, suppress

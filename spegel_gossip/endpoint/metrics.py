@@ -1,7 +1,5 @@
 """Metrics of the registry endpoint. Label values are fixed, so clients cannot create series."""
 
-from __future__ import annotations
-
 from collections import Counter as Tally
 from functools import cache
 from typing import NamedTuple

@@ -5,8 +5,6 @@ exception is a pull whose name the mirror resolved before the pause. The registr
 image, and podman would not ask it anyway, so the mirror finishes such a pull.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass

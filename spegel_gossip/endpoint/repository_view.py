@@ -1,7 +1,5 @@
 """Limits a request to the blobs of the repository that it names (`admission/repositories.py`)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final

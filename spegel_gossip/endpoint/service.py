@@ -1,7 +1,5 @@
 """What the endpoint's views and its server need from a `Mirror` or a `StandaloneRegistry`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import ExitStack
 from typing import Protocol

@@ -8,8 +8,6 @@ them get only the digest that the registry itself has returned to a probe withou
 program on the node, such as `curl`, is subject only to the tag policies and to `guests.py`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress

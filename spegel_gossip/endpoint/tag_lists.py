@@ -3,8 +3,6 @@
 A mirror does not serve this endpoint, because it cannot know all of a repository's tags.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Awaitable, Callable, Iterable

@@ -8,8 +8,6 @@ whether it was pulled or imported, which only the cluster's facts tell. These cl
 and `serve` has no cluster.
 """
 
-from __future__ import annotations
-
 from spegel_gossip.endpoint import metrics
 from spegel_gossip.endpoint.manifests import Manifests, VerifiedManifest
 from spegel_gossip.endpoint.reasons import DeclineReason

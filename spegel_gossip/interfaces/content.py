@@ -4,8 +4,6 @@
 that a containerd outage is never mistaken for a miss.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable, Mapping, Set
 from dataclasses import dataclass

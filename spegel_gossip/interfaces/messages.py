@@ -19,8 +19,6 @@ Each message is declared beside its component:
 SWIM declares its own messages, in `swim/messages.py`.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

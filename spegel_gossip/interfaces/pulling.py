@@ -1,7 +1,5 @@
 """The interface through which `prefetch` pulls an image into the local content store."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """The interfaces for finding the nodes that have a blob or tag."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol, Self

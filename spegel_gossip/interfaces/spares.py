@@ -1,7 +1,5 @@
 """The store interface for replication: lists images, and manages spares and warm images."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto

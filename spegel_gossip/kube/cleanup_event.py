@@ -3,8 +3,6 @@
 Import this module lazily, for the reason given in `net/api_server.py`.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 from spegel_gossip.net.api_server import RestClient, configure_in_cluster

@@ -9,8 +9,6 @@ Removing the pods of cleaned nodes would fit any quota. But that needs the right
 which one node could run anything as root on all the others.
 """
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Callable, Collection

@@ -7,22 +7,17 @@ each response is a different subset. Progress is therefore accumulated across re
 A pod on a node that is down has no address, so only the API server knows of it.
 """
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import compress
-from typing import TYPE_CHECKING
 
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.kube.cleanup_quota import RefusedPods
 from spegel_gossip.kube.output import PrintLine
 from spegel_gossip.util.findings import format_count
-
-if TYPE_CHECKING:
-    from spegel_gossip.kube.cleanup_pods import CleanupPod
+lazy from spegel_gossip.kube.cleanup_pods import CleanupPod
 
 QUIET_ROUNDS = 3
 """Number of consecutive DNS lookups that must find no unfinished node before `cleanup wait` succeeds.

@@ -7,8 +7,6 @@ these pods change nothing until the API server says that the DaemonSet is gone. 
 after a real uninstall, which has deleted the release's ConfigMap `-installed`.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import time

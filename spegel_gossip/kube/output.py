@@ -1,7 +1,5 @@
 """How the chart's helper processes write to their pod's log. The command supplies the function."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 

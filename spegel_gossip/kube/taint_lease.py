@@ -10,8 +10,6 @@ are still there when the pod is told to stop, even if the chart's own account is
 Import this module lazily, for the reason given in `net/api_server.py`.
 """
 
-from __future__ import annotations
-
 import json
 import time
 import uuid

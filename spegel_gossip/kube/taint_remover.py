@@ -7,8 +7,6 @@ the value or a signal, it revokes the lease and then removes the taint from all 
 Import this module lazily, for the reason given in `net/api_server.py`.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import suppress

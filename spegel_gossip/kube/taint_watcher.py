@@ -13,14 +13,12 @@ therefore ranks the addresses that its seeds list instead. Static seeds list onl
 be gone, so a mirror that is not listed draws lots for a turn.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from http import HTTPStatus
 from itertools import islice
 from math import inf
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import structlog
 import trio
@@ -38,9 +36,7 @@ from spegel_gossip.swim.names import name_hash
 from spegel_gossip.util.backoff import backoff
 from spegel_gossip.util.findings import MAX_ABOUT, Check, Finding, format_names
 from spegel_gossip.util.resources import run_in_thread
-
-if TYPE_CHECKING:
-    from spegel_gossip.kube.taints import StartupTaint
+lazy from spegel_gossip.kube.taints import StartupTaint
 
 log = structlog.get_logger(__name__)
 

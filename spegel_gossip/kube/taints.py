@@ -3,8 +3,6 @@
 Import this module lazily, for the reason given in `net/api_server.py`.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import time

@@ -6,8 +6,6 @@ module matches those events to the attempt. Unlike `pulls`, it keeps pods apart,
 time, as the store does. It is the only source of the confirmations that the cluster shares.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Set
 from dataclasses import dataclass, field
 from enum import Enum, auto

@@ -5,8 +5,6 @@ store has written each blob, and which byte ranges it relayed to containerd itse
 a range came from peers, and all others from the registry. The transfer code only names the peers.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from dataclasses import dataclass, field

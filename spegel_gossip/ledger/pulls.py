@@ -6,8 +6,6 @@ image is stored, its manifests show exactly which downloads were its own. Until 
 those that are certain.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 Bytes do not show that: a pull that leaves a slow peer gets most of them from the registry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from typing import NamedTuple

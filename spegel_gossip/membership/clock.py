@@ -4,8 +4,6 @@ Nodes compare the times that they publish, so a node whose own clock is wrong mu
 how far each member's clock is from the local one, and every node arrives at the same median.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ Import this module lazily, because the Kubernetes client adds over a third to a 
 avoid its `CoreV1Api`, whose import takes over a second of CPU time while a new node waits.
 """
 
-from __future__ import annotations
-
 import json
 import ssl
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Parses the authentication challenges in a registry's `WWW-Authenticate` headers."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Closes the connections that httpcore leaves open when a TLS or SOCKS handshake is cancelled."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

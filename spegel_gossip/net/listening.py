@@ -1,7 +1,5 @@
 """Opens the listening socket of an HTTP server, for a node and for `doctor`'s check of its ports."""
 
-from __future__ import annotations
-
 import socket
 
 from spegel_gossip.net.http.server import BACKLOG

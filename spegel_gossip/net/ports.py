@@ -1,7 +1,5 @@
 """Finds out from the kernel what holds a port in this network namespace, and what may take one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path

@@ -4,8 +4,6 @@ All tools on a machine usually share one NO_PROXY list, so this module interpret
 entries on which they differ, such as `.example.com`, it follows Go, like containerd, Docker and skopeo.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Mapping

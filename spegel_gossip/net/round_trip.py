@@ -1,7 +1,5 @@
 """Reads a connection's round-trip time from the kernel, whose measurement CPU load does not distort."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from contextlib import suppress

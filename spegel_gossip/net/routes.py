@@ -1,7 +1,5 @@
 """Reads the kernel's routing tables for this network namespace."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from pathlib import Path

@@ -4,8 +4,6 @@ By default, the node advertises the source addresses of its routes to the seeds.
 every seed lookup, because DNS or the network may not be ready at startup.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import ipaddress
 import socket

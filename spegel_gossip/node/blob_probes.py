@@ -1,7 +1,5 @@
 """Probes a registry for a late pull, and decides how long the pull waits for the result."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Builds this node's reports for the cluster-wide status page and commands."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import trio

@@ -3,8 +3,6 @@
 The admin server turns their exceptions into error responses.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping
 from contextlib import suppress

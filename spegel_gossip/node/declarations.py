@@ -1,7 +1,5 @@
 """The admin commands `pause`, `resume`, `outage` and `purge`, and the findings that show their effect."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Builds the observers of this node's pulls."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from spegel_gossip.admission.names import Origin

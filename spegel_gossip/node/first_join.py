@@ -3,8 +3,6 @@
 Lookups on a smaller ring go to the wrong owners, so a new node's first pulls would go to the registry.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import trio

@@ -4,8 +4,6 @@ glibc shrinks a heap only from its end, so one live object keeps everything belo
 would stay as large as it was during its largest transfer or listing of containerd's content.
 """
 
-from __future__ import annotations
-
 import ctypes
 from typing import Final
 

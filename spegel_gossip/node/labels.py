@@ -1,7 +1,5 @@
 """Follows the labels of this Node for `--warm-on`. Controllers add some long after a node has joined."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final, NoReturn
 

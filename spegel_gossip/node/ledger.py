@@ -3,8 +3,6 @@
 The ledger is no diagnostic, because the swarm's deadline reads an image's size from it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 

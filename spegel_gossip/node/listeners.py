@@ -1,7 +1,5 @@
 """Binds the registry and status ports before any component starts."""
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import os

@@ -7,8 +7,6 @@ mirror exits, and the kubelet restarts it.
 Mounted files are left out, because some nodes replace resolv.conf with each DHCP lease.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Sets up the prefetch with a pull secret."""
 
-from __future__ import annotations
-
 from spegel_gossip.diagnostics.pull_errors import DiagnosingPuller
 from spegel_gossip.node.assembly import Parts
 from spegel_gossip.node.tasks import Supervisor

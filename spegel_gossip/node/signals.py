@@ -4,8 +4,6 @@ The earlier component takes a signal as an ordinary constructor argument, and th
 it. A call before that does nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import trio

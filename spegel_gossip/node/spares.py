@@ -1,7 +1,5 @@
 """Sets up spares: the copies for `--min-copies`, and the store that warm images share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Serves the metrics and the health probes on each status address."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Opens the store, and sets up its upkeep: keeping unpacked layers, and discarding corrupt downloads."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 

@@ -5,8 +5,6 @@ only if pulls could hang or get a wrong image without it. Its failure ends the p
 to the registry. Any other task is restarted, so it must be able to run again on the same object.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Sets up warm images. Every node reports its pulls; only those with a `--warm` setting store anything."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Starts the watchdog (`watchdog_process.py`), and sends it heartbeats and the sockets."""
 
-from __future__ import annotations
-
 import ctypes
 import faulthandler
 import os

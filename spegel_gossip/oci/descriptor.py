@@ -1,7 +1,5 @@
 """The OCI descriptor type, which manifests use to reference blobs and other manifests."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from spegel_gossip.oci.digest import Digest

@@ -1,7 +1,5 @@
 """OCI content digests, validated once on parsing."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Defines `RegistryEndpoint`, a server from which a container runtime pulls a registry's images."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field, replace
 from typing import Final

@@ -3,8 +3,6 @@
 The operator configures the mirrored registries, and regular expressions that exclude images.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Parses the parts of an image's config that are needed to unpack the image, and to date it."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 

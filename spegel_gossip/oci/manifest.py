@@ -5,8 +5,6 @@ Docker's schema 2 differs only in media types. Schema 1 is not supported, becaus
 of its bytes.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass

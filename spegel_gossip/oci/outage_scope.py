@@ -3,8 +3,6 @@
 A scope is written as `registry` or `registry/path`, in normalised form.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from spegel_gossip.errors import ConfigError, redact_url

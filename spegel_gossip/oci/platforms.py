@@ -1,7 +1,5 @@
 """Parses and normalises platform names, and selects the index entry that best matches a platform."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

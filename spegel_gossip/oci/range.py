@@ -4,8 +4,6 @@ Only a single byte range is supported. As the RFC allows, other units, multiple 
 are ignored, and the whole blob is served.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

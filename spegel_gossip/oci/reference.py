@@ -5,8 +5,6 @@ Grammar from the distribution specification and `distribution/reference`;
 containerd's CRI plugin.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from dataclasses import dataclass

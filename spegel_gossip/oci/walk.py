@@ -1,7 +1,5 @@
 """Walks the manifests of an image, from its root down through any indexes."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ An image is complete if its manifest, config and all layers are present. An inde
 images is, since a node pulls only its own platform.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

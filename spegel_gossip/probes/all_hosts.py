@@ -1,7 +1,5 @@
 """Probes all hosts that containerd uses for a registry, and combines their results."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Final

@@ -1,7 +1,5 @@
 """Defines the login with which containerd makes a pull."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Resolves a name with the nameservers of the node, which need not be this process's."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 from pathlib import Path

@@ -5,8 +5,6 @@ registry is slow, but never that it is fast. The exception is a transparent prox
 the registry, so that slow start passes for a slow link.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncIterable
 from typing import Final

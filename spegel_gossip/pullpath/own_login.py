@@ -3,8 +3,6 @@
 A wrong answer would give one login the grants of another, so every doubt makes the login unreadable.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import secrets

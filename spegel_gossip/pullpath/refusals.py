@@ -3,8 +3,6 @@
 The mirror never probes with made-up credentials either, because the registry could ban the node's address.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Finds the ring positions (tokens) whose owners differ between two versions of the hash ring."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ Both depend only on names and zones, so members that agree on the membership bui
 coordination.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from collections.abc import Mapping

@@ -5,8 +5,6 @@ removing a member in place takes 2 ms, compared with 300 ms for a rebuild. Equal
 name, so the ring depends only on the set of members and not on the order of changes.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left
 from collections.abc import Mapping

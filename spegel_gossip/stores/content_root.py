@@ -6,8 +6,6 @@ containerd and `stores/layout` use this structure:
     ingest/<id>/{data,ref,total,...}       a blob that is being downloaded
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

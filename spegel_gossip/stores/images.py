@@ -4,8 +4,6 @@ An image is checked again whenever one of its blobs is added or removed. Its tag
 the last layer is stored, and withdrawn as soon as any layer is garbage-collected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from itertools import islice
 from threading import Lock

@@ -1,7 +1,5 @@
 """Tracks ingests: the on-disk files of blobs that are being downloaded."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from dataclasses import dataclass

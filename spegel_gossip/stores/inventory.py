@@ -1,7 +1,5 @@
 """The in-memory inventory of a store's content, which emits an event for each change."""
 
-from __future__ import annotations
-
 import re
 from abc import ABC, abstractmethod
 from collections import deque

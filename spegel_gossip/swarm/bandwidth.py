@@ -3,8 +3,6 @@
 A source sends only pieces that it has already, so a run shows the link's rate and not the registry's rate.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Collection

@@ -8,8 +8,6 @@ A CPU limit holds back only the mirror, while containerd runs freely. Throttled 
 and `Pulls.is_mirror_lagging` notices the delay.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from typing import Final, NamedTuple

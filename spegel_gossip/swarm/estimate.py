@@ -11,8 +11,6 @@ If the registry's rate is known, at least two sources must also have far more of
 been able to receive. With only one such source, the slow link could be the source's.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final, NamedTuple
 

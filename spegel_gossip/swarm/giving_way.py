@@ -10,8 +10,6 @@ Authenticating to a far registry can take the faster nodes longer than this wait
 lease anyway. A longer wait would prevent that, but would delay pulls of images that no other node wants.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from spegel_gossip.swarm.estimate import MAX_PATIENCE

@@ -11,8 +11,6 @@ may have become faster.
 A longer latency may include authentication or TCP's slow start. The node saves its table in `rates.json`.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable

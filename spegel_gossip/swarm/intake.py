@@ -1,7 +1,5 @@
 """Measures how fast this node takes in a pull, from any source. Its link, disk and CPUs all limit that."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from spegel_gossip.swarm.messages import TICK_INTERVAL

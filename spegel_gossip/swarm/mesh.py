@@ -5,8 +5,6 @@ more than about five readers. A node that joins or leaves changes only its neigh
 "Distributed Construction of Random Expander Networks", 2003.)
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Callable
 from hashlib import blake2b

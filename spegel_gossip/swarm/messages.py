@@ -1,7 +1,5 @@
 """The swarm's datagrams. They share a channel with the directory's."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Annotated, Final
 

@@ -13,8 +13,6 @@ gateways, so it reads a blob from another site three times. One gateway for the 
 traffic, but a slow gateway would delay all three zones.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator

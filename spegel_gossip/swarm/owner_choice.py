@@ -1,7 +1,5 @@
 """Chooses which of a key's ring owners to report to, and when."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from typing import Final

@@ -7,8 +7,6 @@ The owner remembers a paused reader for that much longer, and the reader delays 
 until the pause ends. Failed sources are still reported at once.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -6,8 +6,6 @@ and `supply` is the source's side.
 A set of pieces is an integer in which bit N stands for piece N.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final, NamedTuple
 

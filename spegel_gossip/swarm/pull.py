@@ -6,8 +6,6 @@ its state.
 A lost trial postpones the next trial instead of ruling it out, because a slow registry may recover.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

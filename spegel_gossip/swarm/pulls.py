@@ -3,8 +3,6 @@
 If no owner responds, a node grants the turns for its own pulls.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ A pull has a deadline: `FACTOR` times what the registry would need for all of it
 schedule compares quantities, and never asks why a pull is slow.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from typing import Final, NamedTuple

@@ -7,8 +7,6 @@ frees its slot, and containerd requests the rest later. If that request fails, c
 reports a short read. So a response ends early only for a lease that may really lack a slot.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -4,8 +4,6 @@ The source suggests the wanted pieces that it has sent least, which spreads an e
 different pieces (BitTorrent's super-seeding).
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Hashable

@@ -4,8 +4,6 @@ A pull starts in `READING`. `TRANSITIONS` lists every change of state. docs/inte
 the design.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum, auto
 from typing import Final, NamedTuple
 

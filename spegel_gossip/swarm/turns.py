@@ -6,8 +6,6 @@ trial that the registry wins allows one more, as in TCP's slow start. The owner'
 reports and expires without them, so any owner can take over.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Final

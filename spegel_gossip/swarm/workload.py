@@ -1,7 +1,5 @@
 """The blobs that one pull needs, and how far each has come."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """A member's socket address."""
 
-from __future__ import annotations
-
 import ipaddress
 from dataclasses import dataclass
 from typing import Self

@@ -3,8 +3,6 @@
 Two members that synchronise their tables compare the hashes, and send only the buckets that differ.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from functools import lru_cache

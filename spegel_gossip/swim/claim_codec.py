@@ -4,8 +4,6 @@ Fields added by a newer release are forwarded unchanged, because a claim may tra
 members through a member that runs this release.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import struct
 from functools import lru_cache

@@ -4,8 +4,6 @@ Every claim carries the member's full record. That costs about 70 bytes and make
 idempotent: members that receive the same claims end up with the same table.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from spegel_gossip.swim.member import Member, MemberRecord, MemberState

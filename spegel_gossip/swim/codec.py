@@ -5,8 +5,6 @@ fields are append-only, and unknown ones are skipped, because two releases share
 update.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

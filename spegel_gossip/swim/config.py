@@ -1,7 +1,5 @@
 """Parameters of the membership protocol."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from spegel_gossip.errors import ConfigError

@@ -1,7 +1,5 @@
 """Tracks name conflicts: other processes that use the local member's name."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from spegel_gossip.swim.address import Address

@@ -1,7 +1,5 @@
 """Builds outgoing datagrams."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from spegel_gossip.swim import codec

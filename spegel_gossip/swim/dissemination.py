@@ -1,7 +1,5 @@
 """The queue of membership changes (claims) that are waiting to be gossiped to other members."""
 
-from __future__ import annotations
-
 import math
 
 SMALLEST_CLAIM_BYTES = 32

@@ -12,8 +12,6 @@ A call from another task can queue output or move `next_timer_at` earlier, so th
 driver. This applies to commands such as `join` and `leave`, and to the membership table exchanges.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

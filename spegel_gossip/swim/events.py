@@ -1,7 +1,5 @@
 """The membership events that `Swim` reports to the application."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from spegel_gossip.swim.address import Address

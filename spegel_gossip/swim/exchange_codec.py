@@ -4,8 +4,6 @@ A body is one msgpack array that starts with its kind. Table entries are decoded
 does not block the event loop.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator, Sequence
 from typing import Annotated, Final

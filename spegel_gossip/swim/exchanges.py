@@ -3,8 +3,6 @@
 A member joins the cluster by running a push-pull with a seed address.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Container, Generator, Mapping, Sequence

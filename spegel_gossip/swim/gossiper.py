@@ -1,7 +1,5 @@
 """Gossip rounds, which send queued membership updates to a few random members."""
 
-from __future__ import annotations
-
 import random
 
 from spegel_gossip.swim.config import SwimConfig

@@ -1,7 +1,5 @@
 """Membership counters and per-member details for the CLI, the status page and metrics."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from spegel_gossip.swim.address import Address

@@ -1,7 +1,5 @@
 """Lifeguard's local health score, which estimates whether the local member is slow or overloaded."""
 
-from __future__ import annotations
-
 
 class LocalHealth:
     """Estimates how overloaded the local member is, as a bounded score where 0 is healthy.

@@ -1,7 +1,5 @@
 """A member's self-reported record and its state in the cluster."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final

@@ -1,7 +1,5 @@
 """The order in which members are chosen for probes and gossip."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

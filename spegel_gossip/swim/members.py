@@ -1,7 +1,5 @@
 """The membership table, including the local member and members that died or left."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass

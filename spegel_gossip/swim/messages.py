@@ -1,7 +1,5 @@
 """SWIM message types."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import Annotated, Final

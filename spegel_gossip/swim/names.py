@@ -1,7 +1,5 @@
 """Validates members' names, and hashes names to the 64-bit values that are sent in their place."""
 
-from __future__ import annotations
-
 import hashlib
 from functools import lru_cache
 from typing import Annotated, Final

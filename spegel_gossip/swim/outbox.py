@@ -1,7 +1,5 @@
 """Queues the SWIM protocol's output (datagrams, TCP requests and events) for the I/O layer."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from spegel_gossip.swim.address import Address

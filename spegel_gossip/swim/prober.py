@@ -4,8 +4,6 @@ Each probe round pings one member. If no ack arrives, other members are asked to
 fails too, the member becomes a suspect.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 

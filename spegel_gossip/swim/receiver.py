@@ -1,7 +1,5 @@
 """Decodes incoming SWIM datagrams and dispatches their messages."""
 
-from __future__ import annotations
-
 from spegel_gossip.swim import codec
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.claims import Claim

@@ -1,7 +1,5 @@
 """Pings a target on behalf of another member, as the relay of an indirect probe."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from spegel_gossip.swim.address import Address

@@ -1,7 +1,5 @@
 """Lifeguard's suspicion timer, which gets shorter as more members suspect the same member."""
 
-from __future__ import annotations
-
 import math
 
 from spegel_gossip.swim.config import SwimConfig

@@ -4,8 +4,6 @@ Membership updates come from gossip, table exchanges and local probes. All are m
 `claims.supersedes`.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from dataclasses import replace

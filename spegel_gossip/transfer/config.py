@@ -1,7 +1,5 @@
 """Timeouts and limits for transfers between nodes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from spegel_gossip.errors import ConfigError

@@ -1,7 +1,5 @@
 """Reads from the kernel how long the mirror has waited for a CPU, and how long its limit has throttled it."""
 
-from __future__ import annotations
-
 import os
 from functools import lru_cache
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Checks this node's copy of a blob when a reader has received it corrupt, and withdraws a bad copy."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final

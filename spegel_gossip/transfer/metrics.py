@@ -3,8 +3,6 @@
 Each label has a limited set of values, so that peers cannot create an unlimited number of time series.
 """
 
-from __future__ import annotations
-
 from prometheus_client import Counter, Gauge, Histogram
 
 from spegel_gossip.net.streaming.delivery import EndReason

@@ -1,7 +1,5 @@
 """What all of a node's downloads share: the client, and the records of what each peer did."""
 
-from __future__ import annotations
-
 import copy
 import math
 from typing import Final

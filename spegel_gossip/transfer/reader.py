@@ -3,8 +3,6 @@
 A source that fails goes to `Reading.source_failed`, which asks the blob's owner for new sources.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Keeps the measurements of registries, and this node's own rate, across restarts."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from pathlib import Path

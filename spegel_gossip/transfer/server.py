@@ -4,8 +4,6 @@ Manifests are exempt from the limit on concurrent uploads, because every pull st
 links count against the limits only for other followers, so that they never keep a pull out.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress

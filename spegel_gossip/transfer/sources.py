@@ -2,8 +2,6 @@
 
 # ruff: noqa: B027 - the empty methods are defaults
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 

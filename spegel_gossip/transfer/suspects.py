@@ -13,8 +13,6 @@ would cost a copy. But one node's route to the registry may spoil every download
 once. The mirror verifies a manifest itself, so its sender is never accused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum, auto

@@ -1,7 +1,5 @@
 """Exponential backoff and named timers."""
 
-from __future__ import annotations
-
 import heapq
 from typing import Final
 

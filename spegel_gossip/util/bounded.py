@@ -1,7 +1,5 @@
 """A dictionary with a size limit."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 

@@ -1,7 +1,5 @@
 """Names the chart's values in a remedy, because an operator who uses the chart sets no flags."""
 
-from __future__ import annotations
-
 import os
 import re
 from typing import Final

@@ -1,7 +1,5 @@
 """Finds a Service in a cluster whose DNS domain is not `cluster.local`, which a chart cannot know."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A bounded worker pool, and the hook through which a node supervises the tasks within a component."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from itertools import chain, islice
 

@@ -1,7 +1,5 @@
 """Durable writes and atomic replacement of small files. All functions block on disk I/O."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

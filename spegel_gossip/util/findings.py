@@ -4,8 +4,6 @@ Each component reports its own `Finding`s, and the node collects them in one `Di
 the status page and the metrics all read from it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field

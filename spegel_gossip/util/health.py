@@ -1,7 +1,5 @@
 """The node's readiness, as served by `/readyz` on the registry and status ports."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Keeps libraries from importing optional dependencies that only cost memory."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A minimal inotify binding for trio, using ctypes."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import struct

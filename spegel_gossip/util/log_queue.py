@@ -1,7 +1,5 @@
 """A standard error stream that never blocks or fails, whatever its reader does."""
 
-from __future__ import annotations
-
 import atexit
 import io
 import os

@@ -1,7 +1,5 @@
 """An index from each key to a set of values, for tables in which most keys have only a few."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable, KeysView
 from typing import Final
 

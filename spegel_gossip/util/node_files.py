@@ -1,7 +1,5 @@
 """Finds the node's files from a pod, in which a missing file may merely be unmounted. All functions block."""
 
-from __future__ import annotations
-
 import os
 from functools import cache
 from pathlib import Path

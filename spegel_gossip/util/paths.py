@@ -4,8 +4,6 @@ Each raises `OSError` if the answer is unknown, as after a denied permission or 
 and `pathlib` return False then, which invites the caller to create a new file.
 """
 
-from __future__ import annotations
-
 import errno
 import stat
 from pathlib import Path

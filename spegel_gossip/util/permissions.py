@@ -1,7 +1,5 @@
 """Explains a denied access. The chart and the systemd unit run the mirror as root without capabilities."""
 
-from __future__ import annotations
-
 import os
 import stat
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Background work waits until a shortage is over. Requests must not wait, so servers shed them.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import os

@@ -1,7 +1,5 @@
 """Saves files in the state directory off the event loop, so that a hung disk holds up nothing else."""
 
-from __future__ import annotations
-
 import json
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Recognises SELinux as the cause of a permission error, which running as root does not fix."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

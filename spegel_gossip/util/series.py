@@ -1,7 +1,5 @@
 """Creates the time series of a labelled metric before their first event."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import product
 

@@ -1,7 +1,5 @@
 """The time that TCP's slow start adds to a download on a new connection."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The readiness notification of a `Type=notify` unit, as sd_notify(3) describes it."""
 
-from __future__ import annotations
-
 import os
 import socket
 

@@ -3,8 +3,6 @@
 Editors and shells use various encodings. PowerShell's `>`, for example, writes UTF-16.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import tomllib

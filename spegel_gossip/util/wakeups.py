@@ -3,8 +3,6 @@
 A wake-up finds the processor's caches cold, and so costs several times as much as a typical periodic check.
 """
 
-from __future__ import annotations
-
 import trio
 
 

@@ -1,7 +1,5 @@
 """Cluster states for the status page. `python -m browser.scenes NAME PORT` serves one on loopback."""
 
-from __future__ import annotations
-
 import socket
 import sys
 import time

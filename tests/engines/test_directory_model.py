@@ -7,8 +7,6 @@
 (e) A suspicion moves no record, a ring change moves only reassigned keys, and an idle cluster is silent.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Hypothesis strategies for digests and image names."""
 
-from __future__ import annotations
-
 import string
 
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Directory messages round-trip, and malformed input raises only `DecodeError`."""
 
-from __future__ import annotations
-
 import contextlib
 
 import msgpack

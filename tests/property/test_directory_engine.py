@@ -1,7 +1,5 @@
 """The directory engine's invariants hold for arbitrary calls and messages."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

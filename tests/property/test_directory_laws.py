@@ -1,7 +1,5 @@
 """Reordered and duplicated advertisements do not change an owner's final state."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

@@ -1,7 +1,5 @@
 """How the endpoint's application reads a URL."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

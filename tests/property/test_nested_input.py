@@ -1,7 +1,5 @@
 """A field that is nested deeper than Python can print is refused or skipped, wherever it stands."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from functools import partial

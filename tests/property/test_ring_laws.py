@@ -1,7 +1,5 @@
 """The ring depends only on its member set, and a membership change moves as few tokens as possible."""
 
-from __future__ import annotations
-
 import random
 import statistics
 from collections import Counter

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from spegel_gossip.util.backoff import Timers
 
 

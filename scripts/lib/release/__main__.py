@@ -1,7 +1,5 @@
 """Prepares or checks a release. scripts/lib/targets/release.sh has the help."""
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import sys

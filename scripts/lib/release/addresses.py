@@ -1,7 +1,5 @@
 """Where a release is published."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from urllib.parse import urlsplit

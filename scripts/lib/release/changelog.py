@@ -1,7 +1,5 @@
 """A version's section of the changelog, which becomes the text of its release."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

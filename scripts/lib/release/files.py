@@ -4,8 +4,6 @@ Each place is found by what surrounds it, and not by the address that it has. So
 run after an interrupted one need no record of earlier runs.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

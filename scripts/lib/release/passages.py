@@ -3,8 +3,6 @@
 A copy begins with a comment that names its source, and has the checksum of the text that was written.
 """
 
-from __future__ import annotations
-
 import re
 import zlib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The `spegel-gossip demo` command: parses its options, runs the demo and reports any failure."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

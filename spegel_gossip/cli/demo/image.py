@@ -1,7 +1,5 @@
 """Generates the demo's image, made of real tar layers with random content."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

@@ -1,7 +1,5 @@
 """Shows a demo node's status page to a browser, which cannot connect to the page's Unix socket."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Sets up the demo, runs it, prints the summary and cleans up."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import random

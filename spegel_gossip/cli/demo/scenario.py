@@ -1,7 +1,5 @@
 """The demo's scenario: a list of steps, each with a timeout and checks."""
 
-from __future__ import annotations
-
 import random
 import signal
 from collections import Counter

@@ -1,7 +1,5 @@
 """The state that the demo displays, updated by the scenario and by polling the nodes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 Every node and the registry has a colour. A node's progress bar is divided by the sources of its bytes.
 """
 
-from __future__ import annotations
-
 import io
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The CLI's synchronous client for the admin socket."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

@@ -4,8 +4,6 @@ The API has no authentication. It uses a Unix socket so that file permissions re
 page has a second such socket, which takes no commands.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -4,8 +4,6 @@
 docs/reference/json.md is generated from these classes, so their docstrings are written for operators.
 """
 
-from __future__ import annotations
-
 from typing import NotRequired, TypedDict
 
 from spegel_gossip.util.chart_values import with_chart_values

@@ -1,7 +1,5 @@
 """Merges the image lists of all members into one list for the cluster."""
 
-from __future__ import annotations
-
 import fnmatch
 import re
 from bisect import insort

@@ -1,7 +1,5 @@
 """Requests status and image reports directly from each cluster member, and serves this node's reports."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial

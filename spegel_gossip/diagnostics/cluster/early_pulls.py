@@ -6,8 +6,6 @@ manifests. An image from before containerd's start was baked into the machine.
 A node is new if its containerd started after another node's mirror, so a first install does not count.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress

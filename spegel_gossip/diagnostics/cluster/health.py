@@ -1,7 +1,5 @@
 """Merges the health check results of all members, and adds the cluster-wide checks."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Container, Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Lists this node's images with their sizes and platforms. Manifests are read only on request."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from itertools import takewhile

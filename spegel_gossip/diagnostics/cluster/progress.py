@@ -1,7 +1,5 @@
 """Reports this node's pulls for the roll-outs on the status page."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import Final

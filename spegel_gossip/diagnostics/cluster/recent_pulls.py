@@ -1,7 +1,5 @@
 """Groups the members' recent pulls by image, within a budget, for the status page's roll-outs."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from typing import Final

@@ -1,7 +1,5 @@
 """The status and image reports that members send each other."""
 
-from __future__ import annotations
-
 from msgspec.structs import force_setattr
 
 from spegel_gossip.interfaces.messages import Unsigned, WireStruct, decode_untrusted

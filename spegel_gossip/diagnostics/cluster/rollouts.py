@@ -1,7 +1,5 @@
 """Builds the status page's table of one image's pulls: a row for each node, with its bytes by source."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container, Mapping, Sequence
 from statistics import median

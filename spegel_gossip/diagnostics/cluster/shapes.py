@@ -3,8 +3,6 @@
 docs/reference/json.md is generated from these classes, so their docstrings are written for operators.
 """
 
-from __future__ import annotations
-
 from typing import TypedDict
 
 

@@ -1,7 +1,5 @@
 """Lets any number of commands or browsers share one poll of the cluster, and bounds their wait."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

@@ -8,8 +8,6 @@ A pull is filed under the source of most of its bytes. Each of an image's latest
 paired with the median of its matching pulls from peers. Resumed pulls and those before a restart are omitted.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections import defaultdict, deque

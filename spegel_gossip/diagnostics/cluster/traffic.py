@@ -6,8 +6,6 @@ copy is the newest (a grow-only counter). Witnesses also keep the node's recent 
 still adds up after one of its nodes has died or restarted.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Container, Iterable, Sequence
 from contextlib import suppress

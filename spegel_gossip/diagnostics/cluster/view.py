@@ -5,8 +5,6 @@ status port share one rate-limited poll. Without such demand, only the first mem
 the verdict on speed. A poll that runs out of time returns what it has, and says so.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence

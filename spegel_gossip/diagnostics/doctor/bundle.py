@@ -1,7 +1,5 @@
 """Builds the support bundle for a bug report, with secrets redacted."""
 
-from __future__ import annotations
-
 import io
 import re
 import shutil

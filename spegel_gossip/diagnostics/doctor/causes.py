@@ -6,8 +6,6 @@ The codes are a public interface, and the kubectl plugin uses the same code for 
 A probe has no login and cannot see the pod. So a reason says what the probe got, and not why a pull failed.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass

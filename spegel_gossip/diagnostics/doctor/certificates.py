@@ -4,8 +4,6 @@ Either containerd lacks the CA too, and pulls fail, or only the mirror cannot se
 a test pull of a digest that does not exist asks containerd which it is.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Checks the free space on containerd's disk, for the node and for `doctor IMAGE`."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

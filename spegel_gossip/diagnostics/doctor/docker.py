@@ -1,7 +1,5 @@
 """Checks for Docker. dockerd reads hosts.toml itself, so containerd's CRI settings do not apply."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterator, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Derives the output of `doctor IMAGE` from the node's `explain` response, without I/O."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Container, Iterator

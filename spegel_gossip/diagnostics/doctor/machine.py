@@ -1,7 +1,5 @@
 """Checks that need no running node: directories, ports and containerd."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The running node's settings as typed values. `GET /settings` has each as the text of a support bundle."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

@@ -5,8 +5,6 @@ recovers that error. It runs in the node, because the prober would double the me
 counts against the mirror's limit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import asdict, replace

@@ -1,7 +1,5 @@
 """The Quart application that serves the status page and the JSON API. Both are read-only."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """The metrics that describe the node as a whole, and the response to a scrape."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 
 import trio

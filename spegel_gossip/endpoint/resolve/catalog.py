@@ -3,8 +3,6 @@
 Nodes share this information as *facts*: small versioned values in the cluster's directory.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace

@@ -4,8 +4,6 @@ Such a pull downloads nothing, and the mirror cannot tell whose pull the registr
 at once. So when one succeeds, the mirror has containerd repeat it by digest, with the login in question.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Final

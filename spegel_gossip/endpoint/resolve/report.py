@@ -1,7 +1,5 @@
 """Tells `doctor` and the cluster view about registries. Nothing here changes what a pull does."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from typing import Final

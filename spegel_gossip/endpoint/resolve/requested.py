@@ -4,8 +4,6 @@ A download queries this module repeatedly, because the answers change: the downl
 cluster can resolve another pull that needs the same blob.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final

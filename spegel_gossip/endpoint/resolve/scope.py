@@ -5,8 +5,6 @@ restriction, an attacker could request a private image's digest and name another
 approve every request. It could also be nonexistent, which the mirror treats as an outage.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import trio

@@ -8,8 +8,6 @@ In a real outage every node asks at once. So a witness checks each host first, a
 names. Its probes are no evidence of an outage for its own pulls.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace

@@ -6,8 +6,6 @@ after news and rarely otherwise (a Trickle timer, RFC 6206). That reaches the no
 cut off.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The file in which a node saves its declarations, and what an uninstall does to it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -12,8 +12,6 @@ throughout replaces an estimate. Of two counted or two estimated ages the greate
 revives nothing.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from typing import Annotated, Final, NamedTuple

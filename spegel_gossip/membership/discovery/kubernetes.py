@@ -10,8 +10,6 @@ Kubernetes 1.35 on.
 Import this module lazily, for the reason given in `net/api_server.py`.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import threading

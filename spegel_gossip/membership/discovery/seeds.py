@@ -3,8 +3,6 @@
 This module defines the `SeedSource` interface, implements it for DNS names, and combines several sources.
 """
 
-from __future__ import annotations
-
 import contextvars
 import socket
 from collections.abc import Callable, Sequence

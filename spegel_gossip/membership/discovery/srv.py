@@ -4,19 +4,15 @@ SRV records include a port, so members can listen on different ports. This modul
 getaddrinfo cannot query SRV records.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
+lazy from dns.asyncresolver import Resolver
 
 from spegel_gossip.membership.discovery.seeds import DiscoveryError, resolve
 from spegel_gossip.swim.address import Address
-
-if TYPE_CHECKING:
-    from dns.asyncresolver import Resolver
 
 MAX_TARGETS: Final = 16
 """Maximum number of SRV targets to resolve. A random sample is enough, as any member works as a seed."""

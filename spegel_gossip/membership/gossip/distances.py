@@ -11,8 +11,6 @@ are far away, the sample may miss them all. The node measures such a member late
 member has been slow.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ All access to the state machine goes through `Gossip`. Each method that changes 
 output and reschedules its timer, so callers do not have to.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Logs membership changes, summarising bursts in one line."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 

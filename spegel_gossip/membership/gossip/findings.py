@@ -1,7 +1,5 @@
 """The `doctor` checks for membership: connectivity, dead members, name conflicts, keys and clock skew."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Iterable, Iterator, Sequence

@@ -3,8 +3,6 @@
 A node cannot test its own firewall or advertised address: its outbound connections work either way.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass

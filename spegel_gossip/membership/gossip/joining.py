@@ -6,8 +6,6 @@ every restart. If the file is missing, damaged or unwritable, the node relies on
 A new node retries joining at short intervals, because it is about to pull most of its images.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import threading

@@ -1,7 +1,5 @@
 """Prometheus metrics for cluster membership, collected on each scrape."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields

@@ -4,8 +4,6 @@ Gossip cannot, because an autoscaler may switch a machine off without notice. Di
 the pod of a failed or partitioned node, and drops it once the Node is deleted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from spegel_gossip.swim.address import Address

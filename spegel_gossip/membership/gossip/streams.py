@@ -3,8 +3,6 @@
 After each call into `Swim`, the `flush` callback sends the messages and events that the call queued.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import structlog

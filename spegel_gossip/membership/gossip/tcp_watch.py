@@ -6,8 +6,6 @@ members are probed when they join, after a failed request, on demand, and otherw
 blocked later, a periodic membership table exchange fails and triggers a probe.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import KW_ONLY, dataclass

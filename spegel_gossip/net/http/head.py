@@ -4,8 +4,6 @@ httptools parses a head in 3 µs, against 86 µs for h11. It is also stricter, a
 characters and duplicate lengths. It has no size limits, so the caller must enforce them.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

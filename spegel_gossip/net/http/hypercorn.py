@@ -5,8 +5,6 @@ limit and forwards only complete requests, so idle clients cannot tie up Hyperco
 network namespace can connect to that socket, so the application serves only requests with the proxy's secret.
 """
 
-from __future__ import annotations
-
 import secrets
 import socket
 from collections.abc import Callable

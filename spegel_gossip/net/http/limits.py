@@ -4,8 +4,6 @@ Without eviction, keep-alive connections or clients that never send a request co
 out new clients.
 """
 
-from __future__ import annotations
-
 import select
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The readiness and liveness probes, which the registry port and the status port both serve."""
 
-from __future__ import annotations
-
 import json
 from typing import Final
 

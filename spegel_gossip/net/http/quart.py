@@ -3,8 +3,6 @@
 The caller sends the application's response, so it can stream a blob and choose the reason phrase.
 """
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from typing import cast
 

@@ -5,8 +5,6 @@ that supplies the blob. An incomplete response is often normal, so the outcome i
 the caller decides whether to log it.
 """
 
-from __future__ import annotations
-
 import math
 import socket
 from collections.abc import Callable, Iterator

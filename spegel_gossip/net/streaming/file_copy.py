@@ -3,8 +3,6 @@
 The event loop reads what is in the page cache. Worker threads read the rest, so that no disk blocks the loop.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Measures event loop lag: how late a sleeping task wakes up."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import structlog

@@ -3,8 +3,6 @@
 All servers in the process share one `Pump`, so that their transfers share its threads and buffer limits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace

@@ -3,8 +3,6 @@
 A rejected node's name is unauthenticated, so it is only displayed and never acted on.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Callable, Iterator

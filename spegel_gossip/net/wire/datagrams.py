@@ -10,8 +10,6 @@ A datagram identifies its recipient (the target) by name, because IP addresses a
 must not answer a ping meant for the previous holder of its address.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 import struct

@@ -5,8 +5,6 @@ the front, and remove the old key. A mounted Secret is read-only, so in Kubernet
 file. The node reloads it within seconds.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Metrics and rate-limited logging for peer traffic. Label values never come from a peer's input."""
 
-from __future__ import annotations
-
 import structlog
 import trio
 from prometheus_client import Counter, Gauge

@@ -10,8 +10,6 @@ nonce. UDP datagrams are counted separately, so they use a different key to avoi
 data identifies the request, so responses cannot be swapped.
 """
 
-from __future__ import annotations
-
 import hmac
 import struct
 from collections import Counter

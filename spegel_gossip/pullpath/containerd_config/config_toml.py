@@ -4,8 +4,6 @@ containerd 2.x moved the settings to a new table. It migrates the old table if t
 older than its own format. That means `version = 2`, and from containerd 2.3 also `version = 3`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Renders a suggested change to containerd's configuration as a diff, with restart instructions."""
 
-from __future__ import annotations
-
 import difflib
 import json
 import re

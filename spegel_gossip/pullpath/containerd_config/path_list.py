@@ -9,8 +9,6 @@ upgrade to a containerd that splits the list, that `_default` hides the later di
 runs again.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final

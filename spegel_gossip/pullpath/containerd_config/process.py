@@ -1,7 +1,5 @@
 """Finds the process of containerd by its socket, and reads its environment."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from contextlib import suppress

@@ -8,8 +8,6 @@ have been no such line, and at the top level it would change the registry's sett
 has put there stays, and so does whatever follows the entry's last line.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

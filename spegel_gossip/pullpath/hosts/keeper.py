@@ -1,7 +1,5 @@
 """Restores the mirror's entry in `hosts.toml` when another program, such as k3s, overwrites the file."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import closing, suppress

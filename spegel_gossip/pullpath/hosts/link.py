@@ -6,8 +6,6 @@ symlink at that literal path, pointing to `/etc/containerd/certs.d`. The link is
 the list correctly, because it then reads that directory anyway.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -5,8 +5,6 @@ new. All others lose read access. A note in the entry records the file's own mod
 can restore it.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from typing import Final

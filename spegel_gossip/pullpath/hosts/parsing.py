@@ -5,8 +5,6 @@ has an invalid value. Where releases differ, the file is read: a pull that it se
 this release accepts it.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Callable, Iterator

@@ -5,8 +5,6 @@ mirror came between the two steps, the script's settings would be lost, and pull
 costs only that pulls from this registry bypass the mirror for a while.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal

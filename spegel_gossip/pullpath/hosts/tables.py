@@ -3,8 +3,6 @@
 No TOML library can remove one `[host."URL"]` table if unrelated tables lie between the host tables.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Types of the `hosts.toml` settings: containerd's `config_path`, and registry URLs."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Self

@@ -1,7 +1,5 @@
 """Notices changes in the directories that contain hosts.toml files."""
 
-from __future__ import annotations
-
 import errno
 import math
 import os

@@ -14,8 +14,6 @@ send a `HEAD`, which they may repeat at the other hosts. On those releases, the 
 pod's secret could reach a host that lacks the capability `resolve`.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Final, Protocol

@@ -1,7 +1,5 @@
 """Coordinates a prefetch: selects the nodes, limits concurrency and polls their progress."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Callable, Sequence

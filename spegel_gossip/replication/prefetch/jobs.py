@@ -1,7 +1,5 @@
 """Runs this node's prefetch pulls one at a time, and tracks their progress."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext

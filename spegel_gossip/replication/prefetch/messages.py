@@ -4,8 +4,6 @@ One request type both starts a pull and polls its progress. A request can be del
 id that prevents a second pull.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Annotated, Final, Self
 

@@ -4,8 +4,6 @@ The login never leaves the first node. The others send nothing to the registry o
 copy counts as a pull without a login. No node keeps the image under its name, which any pod could run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace

@@ -3,8 +3,6 @@
 Copies are counted separately for each platform of an image. A warm image does not count as a copy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 

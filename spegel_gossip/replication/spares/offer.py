@@ -3,8 +3,6 @@
 An offer is idempotent, and the sender repeats it until the copy appears in the directory.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Annotated, Final
 

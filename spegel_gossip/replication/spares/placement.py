@@ -5,8 +5,6 @@ rendezvous hashing. Existing copies always take precedence, so a change of membe
 module uses no I/O, clock or randomness.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Handles requests to store extra image copies for `--min-copies`, and copies one image at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final, NoReturn

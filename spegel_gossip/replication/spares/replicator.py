@@ -1,7 +1,5 @@
 """Enforces `--min-copies` for local images: asks peers to store missing copies, and deletes surplus ones."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress

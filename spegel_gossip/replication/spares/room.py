@@ -3,8 +3,6 @@
 The store decides which of them to delete when disk space is short.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import replace

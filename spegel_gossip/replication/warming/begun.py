@@ -4,8 +4,6 @@ The sign is a config that comes from the registry, because only one node gets th
 requests name no tag after the first, so the image's name is only the ledger's guess.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final

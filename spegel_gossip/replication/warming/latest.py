@@ -19,8 +19,6 @@ Later pulls of an image are not announced, because each announcement costs a mes
 node learns of earlier images only by asking random members, so it may learn late of an image that few hold.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Awaitable, Callable, Collection, Sequence

@@ -19,8 +19,6 @@ nothing. History does not help either, because the first node to pull an image o
 Tags and build times survive restarts, and need no state.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Callable, Container, Hashable, Iterable, Sequence

@@ -10,8 +10,6 @@ An image is warmed as soon as its first pull has begun. That pull may fail, and 
 displaces no warm image: the copy gets its name from a pull that has finished, or is discarded.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress

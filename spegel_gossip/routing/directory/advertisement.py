@@ -5,8 +5,6 @@ have. Only changes are sent, and a ring change sends records only to their new o
 only if the owner's checksum differs, so an idle cluster sends nothing.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ Most messages are sent as declared in `messages`. A lookup response is converted
 flags and node lists to fit a datagram, and because the receiver infers its content from its length.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from dataclasses import replace

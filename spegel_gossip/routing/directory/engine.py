@@ -4,8 +4,6 @@ It does no I/O. The caller passes in messages and the current time, and sends th
 caller also builds each new hash ring, so that it can do this slow step in a worker thread.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping
 from typing import Final

@@ -4,8 +4,6 @@ One owner is queried first. The next is queried if the first is slow, or finds n
 be incomplete. The lookup ends at the first conclusive response, or when all owners have found nothing.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from enum import Enum

@@ -5,8 +5,6 @@ carry the `is_young` flag: a requester that finds nothing should also ask anothe
 request is cheap, so the flag is set whenever records might be missing.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable, Sequence

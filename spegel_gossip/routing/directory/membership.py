@@ -4,8 +4,6 @@ Checking one key takes about 4 microseconds, so checking thousands at once would
 of milliseconds. `RingChange` therefore works in batches, which is safe because rings are never modified.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ ID, sequence number) wins, so records may arrive in any order. A reply carries t
 A message's `tag` is its kind, which is sent as the first field.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from dataclasses import dataclass

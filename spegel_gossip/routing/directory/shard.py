@@ -5,8 +5,6 @@ that all of a node's records can be hidden at once when it dies, and restored if
 are resent by their holder, never copied from another node's table.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator

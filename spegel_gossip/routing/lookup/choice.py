@@ -1,7 +1,5 @@
 """Orders the holders of a blob for a request outside the swarm."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Iterable

@@ -4,8 +4,6 @@ One task, `DirectoryDriver.run`, owns all timers. Other tasks call the state mac
 that task when a deadline may have changed.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Final

@@ -8,8 +8,6 @@ topic: it looks up the other fingerprints, and exchanges facts with some of the 
 learn something review the topic in turn. Once all agree, nothing is sent.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable

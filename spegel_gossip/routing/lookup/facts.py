@@ -1,7 +1,5 @@
 """This node's facts about images and registries: publishes them in the directory, and saves them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Decides which grants a node keeps. A grant is a hash of a secret, and only the policy `login` needs it."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from spegel_gossip.interfaces.facts import FactKey, FactKind

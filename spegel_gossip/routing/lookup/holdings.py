@@ -4,8 +4,6 @@ After a restart, the local images restore the proofs. An image may list a blob t
 repository, and looks just the same. Each such *doubt* is therefore saved in the state directory.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable

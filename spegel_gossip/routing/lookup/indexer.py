@@ -1,7 +1,5 @@
 """Walks the local images, and records what they list: for the filters, and as proofs (`holdings.py`)."""
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Prometheus metrics for content lookups and download coordination."""
 
-from __future__ import annotations
-
 from prometheus_client import Counter, Gauge, Histogram
 
 from spegel_gossip.util.series import start_at_zero

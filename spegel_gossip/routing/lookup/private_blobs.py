@@ -3,8 +3,6 @@
 The images alone cannot restore the list: an allowed image may keep a layer after its filtered image is gone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Looks up a key: asks its ring owners, and as a last resort random other members."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Tells the other components which blobs belong to which repository. Implements `Repositories`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -3,8 +3,6 @@
 A tag's record carries the time of this node's `CONFIRMED` fact, if that names the same digest.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final

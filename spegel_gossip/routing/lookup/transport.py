@@ -1,7 +1,5 @@
 """Sends directory messages over UDP, or over HTTP when they are too long or UDP is blocked."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """Surveys all owners of a key, for diagnostic commands."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 

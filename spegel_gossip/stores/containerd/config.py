@@ -1,16 +1,12 @@
 """containerd's location, and the timeouts for calls to it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
+
+lazy import grpc
 
 from spegel_gossip.errors import ConfigError
-
-if TYPE_CHECKING:
-    import grpc
 
 OpenChannel = Callable[[Path], "grpc.Channel"]
 

@@ -1,7 +1,5 @@
 """The connection to containerd that a node's tasks share. It runs blocking calls in worker threads."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import trio

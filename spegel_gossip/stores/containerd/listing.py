@@ -1,7 +1,5 @@
 """Lists and looks up containerd's content. All functions block."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass

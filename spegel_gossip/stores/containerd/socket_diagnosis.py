@@ -1,7 +1,5 @@
 """Explains why containerd's socket does not accept a connection."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 

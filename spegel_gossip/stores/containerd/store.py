@@ -3,8 +3,6 @@
 Blobs are read from the content directory, or over gRPC if that directory is not readable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ layer aborts the others. The mirror therefore hashes the data itself. It keeps e
 that it can do so even after containerd deletes the file.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import suppress

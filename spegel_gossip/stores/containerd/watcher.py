@@ -7,8 +7,6 @@ Blob removals are detected on disk. A full listing (a reconciliation) is outdate
 the removals and image lookups that happen during it are recorded, and take precedence.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress

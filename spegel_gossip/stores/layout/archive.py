@@ -5,8 +5,6 @@ releases and Podman write `manifest.json` instead, which lists a config and unco
 stored under its digest, so an archive cannot choose the paths that are written.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -5,8 +5,6 @@ that are being downloaded. It also keeps every image that contains a recent or d
 pull can outlast the grace period.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

@@ -10,8 +10,6 @@ removed safely, and the lock is released even after kill -9. The synchronous fun
 them in worker threads.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

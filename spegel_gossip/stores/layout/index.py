@@ -4,8 +4,6 @@ An image's name goes into two annotations, one for skopeo and one for containerd
 because a tag without a registry is ambiguous. Entries written by other programs are preserved.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Using a subprocess keeps the registry credentials (the user's Docker config) out
 frees the registry client's memory after each pull.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """An OCI image layout as a content store, for nodes without containerd."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

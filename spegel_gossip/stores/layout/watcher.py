@@ -5,8 +5,6 @@ files in `blobs/` are first hashed in a worker thread. A read-only blob is also 
 from its descriptor, because an interrupted copy of a layout leaves truncated read-only files.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

@@ -10,8 +10,6 @@ resumable ingest or a complete blob, never a corrupt one:
 5. Remove the rest of the ingest, which has no meaning without `data`.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Images can be pulled from the last holder when the other holders and the registry fail at once."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """The directory matches the content of real containerds as images are added and removed."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A cluster of real SWIM engines on a simulated network, in one thread and in virtual time."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """An in-memory network with a virtual clock. The same seed gives the same run."""
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """`doctor` with a running node, and on hosts with real faults."""
 
-from __future__ import annotations
-
 import errno
 import io
 import json

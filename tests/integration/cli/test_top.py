@@ -1,7 +1,5 @@
 """The output of `top`, and its behaviour while the node restarts."""
 
-from __future__ import annotations
-
 import io
 import os
 import pty

@@ -1,7 +1,5 @@
 """A fake registry that sends scripted responses and records the requests."""
 
-from __future__ import annotations
-
 import json
 import ssl
 import tempfile

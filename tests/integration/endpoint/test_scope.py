@@ -1,7 +1,5 @@
 """What a request may read, and the response header that explains the mirror's decision."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

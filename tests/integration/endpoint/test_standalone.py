@@ -1,7 +1,5 @@
 """A registry without a cluster, as `spegel-gossip serve` runs it."""
 
-from __future__ import annotations
-
 import pytest
 
 from fakes.http_client import HttpClient

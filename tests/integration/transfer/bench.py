@@ -1,7 +1,5 @@
 """What the fixtures of this folder give, by type, and the stores that its tests begin with."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Blobs to send, from a file, from memory, and from peers that fail on cue."""
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

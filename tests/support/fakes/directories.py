@@ -4,8 +4,6 @@ SWIM is not simulated. Each member learns of a membership change after a random 
 are exchanged periodically as they would be on pings.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections.abc import Callable, Iterable, Mapping

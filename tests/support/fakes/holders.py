@@ -1,7 +1,5 @@
 """Fakes for testing the fetcher: a router with fixed results, and peers with scripted responses."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """A minimal HTTP/1.1 client for tests, which sends requests without normalising them."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

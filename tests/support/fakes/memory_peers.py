@@ -1,7 +1,5 @@
 """An in-memory router and fetcher that simulate the rest of the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import trio

@@ -3,8 +3,6 @@
 It passes the same conformance tests as the real stores.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 from collections.abc import Mapping

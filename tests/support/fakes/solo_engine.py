@@ -1,7 +1,5 @@
 """A single SWIM engine, whose input the test supplies and whose output it inspects."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass

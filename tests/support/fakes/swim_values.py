@@ -1,7 +1,5 @@
 """Builds member records and claims with defaults for tests."""
 
-from __future__ import annotations
-
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.claims import Claim
 from spegel_gossip.swim.introspection import MemberDetail

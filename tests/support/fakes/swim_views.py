@@ -1,7 +1,5 @@
 """Builds parts of the membership engine for testing in isolation."""
 
-from __future__ import annotations
-
 import random
 
 from spegel_gossip.swim.config import SwimConfig

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from spegel_gossip.ring.points import epoch_of, points_of, virtual_nodes

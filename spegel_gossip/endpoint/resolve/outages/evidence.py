@@ -8,8 +8,6 @@ The two errors are not equal. A false outage serves a stale tag or skips a login
 one retry. This module does no I/O.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Final, NamedTuple

@@ -16,8 +16,6 @@ A request normally counts as failed after `PROBE_PATIENCE`. Directly after a tim
 If only manifest requests hang, each pull attempt takes 61 s, and delays the node's queued pulls.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial

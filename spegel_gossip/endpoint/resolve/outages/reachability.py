@@ -4,8 +4,6 @@ A failed probe shows an outage only if probes used to get further. These facts a
 new or restarted node can tell an outage from an air gap or a firewall.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

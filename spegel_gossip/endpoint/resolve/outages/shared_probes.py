@@ -1,7 +1,5 @@
 """Runs probes in the background, where pulls can share them, and records their results as evidence."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace

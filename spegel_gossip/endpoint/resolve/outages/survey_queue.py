@@ -8,8 +8,6 @@ private.
 No node repeats a survey that another node has sent, because every result is a fact.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace

@@ -8,8 +8,6 @@ A node's facts leave the directory with the node, so the lock needs no timeout. 
 other take turns separately.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -4,12 +4,10 @@ A containerd lease protects a copy until it has a record. Leases and records out
 deletion can be repeated after a crash.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
@@ -17,10 +15,8 @@ from spegel_gossip.interfaces.content import ContentStoreUnavailableError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores.containerd.copies.records import CopyKind
 from spegel_gossip.stores.containerd.service import ContainerdService
-
-if TYPE_CHECKING:
-    from spegel_gossip.stores.containerd.copies.pull_journal import PrivatePull
-    from spegel_gossip.stores.containerd.disk.keeper import DiskKeeper
+lazy from spegel_gossip.stores.containerd.copies.pull_journal import PrivatePull
+lazy from spegel_gossip.stores.containerd.disk.keeper import DiskKeeper
 
 CLEANUP_TIMEOUT: Final = 2.0
 """Seconds for which a copy that has failed or is cancelled waits for containerd to delete its leftovers."""

@@ -20,8 +20,6 @@ unnoticed in these cases:
   A second pull could take the error in the same way.
 """
 
-from __future__ import annotations
-
 import os
 import uuid
 from collections.abc import Callable, Iterator, Sequence

@@ -7,8 +7,6 @@ the wrappers, so they last exactly as long as the copy, even without a mirror. T
 under the manifest's original digest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Writes one blob of a copy into containerd."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing, nullcontext, suppress
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ The placeholder lists no layers, so that every version of containerd can import 
 therefore does not count the space that the removal frees, and may remove more unused images in that pass.
 """
 
-from __future__ import annotations
-
 import json
 
 from spegel_gossip.interfaces.spares import Image

@@ -9,13 +9,11 @@ Unlike a warm image, a prefetched image has no budget and needs no setting. It s
 image, or the kubelet removes the placeholder.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import structlog
 import trio
@@ -40,9 +38,7 @@ from spegel_gossip.stores.containerd.copies.pull_journal import PrivatePull, Pul
 from spegel_gossip.stores.containerd.copies.records import CopyKind
 from spegel_gossip.stores.containerd.disk.pulls import PullSpace
 from spegel_gossip.stores.containerd.service import ContainerdService
-
-if TYPE_CHECKING:
-    from spegel_gossip.stores.containerd.copies.unpack import Layer
+lazy from spegel_gossip.stores.containerd.copies.unpack import Layer
 
 log = structlog.get_logger(__name__)
 

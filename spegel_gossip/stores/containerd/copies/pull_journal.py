@@ -4,8 +4,6 @@ CRI cannot label the images that it pulls. A name is therefore attributed to the
 not have the name before the pull, unless the image records show that a pod has pulled the image too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final

@@ -3,8 +3,6 @@
 The label is a JSON array that other releases also read, so fields may only be appended.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The calls to containerd's snapshot and diff services, and the checks of whether they are safe on a node."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping, Sequence

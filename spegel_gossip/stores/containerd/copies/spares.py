@@ -1,13 +1,11 @@
 """Lists containerd's images, and accounts for the spares among them: packed ones, and warm images."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 from prometheus_client import Gauge
@@ -38,10 +36,8 @@ from spegel_gossip.stores.containerd.disk.space import unpacked_size
 from spegel_gossip.stores.containerd.service import GC_REFERENCE, ContainerdService
 from spegel_gossip.stores.inventory import ImageRecord
 from spegel_gossip.util.findings import Finding
-
-if TYPE_CHECKING:
-    from spegel_gossip.stores.containerd.copies.snapshots import Snapshotter, Usage
-    from spegel_gossip.stores.containerd.copies.unpack import Layer
+lazy from spegel_gossip.stores.containerd.copies.snapshots import Snapshotter, Usage
+lazy from spegel_gossip.stores.containerd.copies.unpack import Layer
 
 SPARE_BYTES = Gauge("spegel_gossip_spare_bytes", "Disk space of this node's spare copies and warm images.")
 

@@ -15,8 +15,6 @@ otherwise unpack again. The pull unpacks the remaining layers faster, because it
 repeats a layer whose flush is slow, because the mirror cannot tell whether `image_pull_with_sync_fs` is set.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

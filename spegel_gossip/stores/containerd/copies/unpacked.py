@@ -4,8 +4,6 @@ An image's record is no proof. The image may be unpacked in a snapshotter that C
 It may also be stored only for another platform, or have been fetched without unpacking.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 

@@ -5,8 +5,6 @@ receives the error only if no program has received it yet. A caller that ignores
 must therefore discard the files.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """What `doctor` says about kept layers. The mirror does not know the thresholds of its kubelet."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from typing import Final

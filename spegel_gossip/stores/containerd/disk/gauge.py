@@ -4,8 +4,6 @@ btrfs reports freed space only at its next commit. Until then, the keeper would 
 During that delay, the gauge overestimates the freed space on a disk that compresses or keeps snapshots.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Tells which images this node's containers use, and so which images the kubelet could remove."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Measures containerd's disks, and deletes what `rule` chooses. No other module deletes to free space."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import replace

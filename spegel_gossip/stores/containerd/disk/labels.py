@@ -5,8 +5,6 @@ collector deletes them when the pull ends. The mirror adds equivalent labels of 
 record, so they survive restarts and disappear when the kubelet removes the image.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial

@@ -4,8 +4,6 @@ Only containerd has the node's credentials, so the image's size is unknown until
 therefore runs while the request for the first layer waits, before any kept layer is deleted for the pull.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace

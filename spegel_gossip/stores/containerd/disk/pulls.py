@@ -1,7 +1,5 @@
 """Detects the start of each pull, and asks the keeper to keep the pull's layers and to free space."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Final, NoReturn

@@ -11,8 +11,6 @@ A large pull can use up the free space before the kubelet removes unused images.
 kept layers of running images.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections import Counter, defaultdict

@@ -5,8 +5,6 @@ minutes it removes unused images if less than 16 % is free. The mirror cannot re
 the installer and the plugin compare them with the floor.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

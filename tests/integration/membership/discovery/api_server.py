@@ -1,7 +1,5 @@
 """A minimal Kubernetes API server that sends scripted responses over real HTTP."""
 
-from __future__ import annotations
-
 import json
 import sys
 import threading

@@ -1,7 +1,5 @@
 """A name server for SRV queries, and its replies."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 

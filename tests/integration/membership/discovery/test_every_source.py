@@ -1,7 +1,5 @@
 """Conformance tests: every seed source must report an outage and recover from it."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import socket

@@ -1,7 +1,5 @@
 """Nodes on loopback that take part in membership, with timers short enough for a test."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable, Sequence

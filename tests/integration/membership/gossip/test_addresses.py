@@ -1,7 +1,5 @@
 """Members with IPv4, IPv6, dual-stack and reused addresses."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

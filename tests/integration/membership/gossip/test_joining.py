@@ -1,7 +1,5 @@
 """When a node looks up its seeds and joins through them, with real SWIM engines on a virtual clock."""
 
-from __future__ import annotations
-
 import random
 from itertools import pairwise
 

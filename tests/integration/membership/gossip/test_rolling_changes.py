@@ -1,7 +1,5 @@
 """The cluster stays connected while keys and encryption modes change one node at a time."""
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """A live member that is unreachable over TCP is detected before a pull depends on it."""
 
-from __future__ import annotations
-
 import random
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Loopback nodes that have the peer UDP and TCP sockets, but no membership or routing."""
 
-from __future__ import annotations
-
 import base64
 import time
 from collections.abc import Callable

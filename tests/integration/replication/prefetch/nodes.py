@@ -1,7 +1,5 @@
 """Minimal nodes for prefetch tests: real sockets, an in-memory store and a scripted puller."""
 
-from __future__ import annotations
-
 import time
 from contextlib import ExitStack
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Nodes on loopback with both peer sockets and a router; membership is fed by hand."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable

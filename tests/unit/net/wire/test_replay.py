@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import random
 
 from spegel_gossip.net.wire.datagrams import MAX_SENDERS, REPLAY_WINDOW, ReplayGuard, ReplayWindow

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from spegel_gossip.routing.directory.hedged_lookup import (

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from spegel_gossip.interfaces.keys import PackedKey, pack_key, token_of
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.ring.ring import Ring

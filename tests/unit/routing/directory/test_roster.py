@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from spegel_gossip.routing.directory.membership import Roster
 from spegel_gossip.swim.names import name_hash
 

@@ -1,7 +1,5 @@
 """The directory's messages keep the bytes that the previous release reads and writes."""
 
-from __future__ import annotations
-
 import msgpack
 import pytest
 
