@@ -103,9 +103,6 @@ class TransferSettings:
                 "--peer-tls-cert, --peer-tls-key and --peer-tls-ca must be used together",
                 remedy="set all three, or none",
             )
-        # Imported late: it loads trio and structlog, which are slow to import.
-        from spegel_gossip.net.wire.tls import TlsFiles
-
         return TlsFiles(certificate, key, authority)
 
     def _check_transfers(self) -> None:

@@ -42,6 +42,10 @@ from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Finding, format_names
 from spegel_gossip.util.resources import run_in_thread
 
+# Lazy, so that an idle node does not load the gRPC stubs for snapshots.
+lazy from spegel_gossip.stores.containerd.copies.unpack import Unpacker
+lazy from spegel_gossip.stores.containerd.copies.unpacked import unpacked_parts
+
 CHOICE_TIMEOUT: Final = 5.0
 TEST_PULL_TIMEOUT: Final = 15.0
 PROBE_TIMEOUT: Final = 8.0
@@ -168,10 +172,6 @@ class PullProof:
 
     async def _images(self) -> dict[Reference, Set[Digest]]:
         """Return some unpacked images, each of another repository, with their parts."""
-        # Imported on demand, so that an idle node does not load the gRPC stubs for snapshots.
-        from spegel_gossip.stores.containerd.copies.unpack import Unpacker
-        from spegel_gossip.stores.containerd.copies.unpacked import unpacked_parts
-
         unpacker, names = Unpacker(self._containerd.link, wall_clock=time.time), await self._pulled_names()
         chosen: dict[Reference, Set[Digest]] = {}
         with trio.move_on_after(CHOICE_TIMEOUT):

@@ -17,7 +17,7 @@ from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.kube.cleanup_quota import RefusedPods
 from spegel_gossip.kube.output import PrintLine
 from spegel_gossip.util.findings import format_count
-lazy from spegel_gossip.kube.cleanup_pods import CleanupPod
+lazy from spegel_gossip.kube.cleanup_pods import CleanupPod, list_cleanup_pods
 
 QUIET_ROUNDS = 3
 """Number of consecutive DNS lookups that must find no unfinished node before `cleanup wait` succeeds.
@@ -118,9 +118,6 @@ def _describe_delay(listed: set[str], cleaned: set[str]) -> str:
 
 
 def list_pods_or_warn(namespace: str, selector: str, report: PrintLine) -> list[CleanupPod]:
-    # Imported here because the Kubernetes client is slow to import.
-    from spegel_gossip.kube.cleanup_pods import list_cleanup_pods
-
     try:
         return list_cleanup_pods(namespace, selector)
     except SpegelGossipError as exc:

@@ -182,8 +182,6 @@ class _Attempts:
 
 
 def _connect(key: str) -> StartupTaint:
-    from spegel_gossip.kube.taints import StartupTaint
-
     return StartupTaint(key)
 
 

@@ -23,6 +23,9 @@ from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Finding
 from spegel_gossip.util.paths import exists
 
+# Lazy, because the Kubernetes client adds over a third to a new mirror's memory.
+lazy from spegel_gossip.membership.discovery.kubernetes import read_node_zone
+
 log = structlog.get_logger(__name__)
 
 INITIAL_SEED_TIMEOUT = 1.0
@@ -247,9 +250,6 @@ async def with_zone(config: NodeConfig) -> NodeConfig:
     """
     if config.zone or not config.zone_from_node:
         return config
-    # Imported on demand: the Kubernetes client adds over a third to a new mirror's memory.
-    from spegel_gossip.membership.discovery.kubernetes import read_node_zone
-
     try:
         return dataclasses.replace(config, zone=parse_zone(await read_node_zone(config.node_name)))
     except (DiscoveryError, ConfigError) as exc:

@@ -9,6 +9,7 @@ from spegel_gossip.membership.discovery.seeds import DiscoveryError
 from spegel_gossip.util.backoff import backoff
 from spegel_gossip.util.findings import Check, Finding
 from spegel_gossip.util.resources import run_in_thread
+lazy from spegel_gossip.membership.discovery.kubernetes import read_node_labels
 
 POLL_INTERVAL: Final = 60.0
 FIRST_RETRY_DELAY: Final = 1.0
@@ -16,9 +17,7 @@ FIRST_RETRY_DELAY: Final = 1.0
 
 async def read_labels(node: str) -> Mapping[str, str]:
     def read() -> Mapping[str, str]:
-        # Imported on demand and in the thread, because the Kubernetes client is large and slow to import.
-        from spegel_gossip.membership.discovery.kubernetes import read_node_labels
-
+        # The import happens here in the thread, because the Kubernetes client is slow to import.
         return read_node_labels(node)
 
     return await run_in_thread(read, abandon_on_cancel=True)

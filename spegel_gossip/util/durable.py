@@ -7,6 +7,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+lazy import structlog
+
 OWNER_ONLY: Final = 0o600
 
 
@@ -108,8 +110,5 @@ class StateFile:
             self._is_writable = True
 
     def _warn(self, event: str, exc: Exception) -> None:
-        # Imported lazily, so that commands that only write a file start faster.
-        import structlog
-
         reason = getattr(exc, "strerror", None) or str(exc)
         structlog.get_logger(__name__).warning(event, path=str(self._path), reason=reason, loss=self._loss)

@@ -23,6 +23,15 @@ from spegel_gossip.swim.address import Address
 from spegel_gossip.util.findings import Check, Finding, Level, format_names
 from spegel_gossip.util.paths import exists
 from spegel_gossip.util.permissions import access_remedy, capability_remedy, is_root
+lazy from spegel_gossip.interfaces.content import ContentStoreUnavailableError
+lazy from spegel_gossip.pullpath.containerd_config.checks import (
+    CRI_NAMESPACE,
+    check_configuration,
+    read_configuration,
+)
+lazy from spegel_gossip.stores.containerd.listing import choose_root
+lazy from spegel_gossip.stores.containerd.service import ContainerdService
+lazy from spegel_gossip.stores.containerd.socket_diagnosis import diagnose_socket
 
 _PROGRAM = "spegel-gossip"
 
@@ -123,17 +132,6 @@ def containerd(
     config: ContainerdConfig, hosts_dirs: Sequence[Path], *, keeps_layers: bool = True
 ) -> Iterator[Finding]:
     """Check containerd's socket, content directory and registry configuration."""
-    # Imported here because grpc is slow to import.
-    from spegel_gossip.interfaces.content import ContentStoreUnavailableError
-    from spegel_gossip.pullpath.containerd_config.checks import (
-        CRI_NAMESPACE,
-        check_configuration,
-        read_configuration,
-    )
-    from spegel_gossip.stores.containerd.listing import choose_root
-    from spegel_gossip.stores.containerd.service import ContainerdService
-    from spegel_gossip.stores.containerd.socket_diagnosis import diagnose_socket
-
     error = diagnose_socket(config.address)
     if error is not None:
         yield finding_from(Check.CONTAINERD, error)

@@ -10,6 +10,9 @@ from typing import Final
 
 import trio
 lazy from dns.asyncresolver import Resolver
+lazy from dns.exception import DNSException
+lazy from dns.nameserver import Do53Nameserver
+lazy from dns.resolver import NXDOMAIN, NoAnswer
 
 from spegel_gossip.membership.discovery.seeds import DiscoveryError, resolve
 from spegel_gossip.swim.address import Address
@@ -59,10 +62,6 @@ class SrvSeeds:
         return sorted(found)
 
     async def _targets(self) -> Sequence[tuple[str, int]]:
-        # Imported lazily, because most nodes use no SRV records.
-        from dns.exception import DNSException
-        from dns.resolver import NXDOMAIN, NoAnswer
-
         try:
             answer = await self._resolver().resolve(self._domain, "SRV", search=False, lifetime=QUERY_TIMEOUT)
         except (NXDOMAIN, NoAnswer) as exc:
@@ -74,9 +73,6 @@ class SrvSeeds:
         return [(record.target.to_text(omit_final_dot=True), record.port) for record in answer]
 
     def _resolver(self) -> Resolver:
-        from dns.asyncresolver import Resolver
-        from dns.nameserver import Do53Nameserver
-
         resolver = Resolver(configure=not self._servers)
         if self._servers:
             resolver.nameservers = [Do53Nameserver(server.host, server.port) for server in self._servers]
