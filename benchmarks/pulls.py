@@ -33,7 +33,7 @@ NEXT_IMAGE_RATIO = 1.25
 Samples = dict[str, list[float]]
 """One value per round, by the name of the figure."""
 
-Mirrors = Mapping[Node, Process]
+type Mirrors = Mapping[Node, Process]
 
 _image_numbers = count()
 

@@ -19,7 +19,7 @@ HERD_NODES = 32
 SIZE = 1_000_000_000
 DRAWN_CLUSTERS = 200
 
-Result = tuple[DrawnCluster, Sequence[float], Sequence[float], float]
+type Result = tuple[DrawnCluster, Sequence[float], Sequence[float], float]
 """A cluster, each node's seconds with no mirror and with the mirror, and the registry's copies."""
 
 

@@ -10,9 +10,9 @@ ROOT = Path(__file__).resolve().parents[2]
 CHART = ROOT / "deploy" / "chart"
 RELEASE = "spegel-gossip"
 
-Manifest = Mapping[str, Any]
-Node = Mapping[str, Any]
-Pod = Mapping[str, Any]
+type Manifest = Mapping[str, Any]
+type Node = Mapping[str, Any]
+type Pod = Mapping[str, Any]
 
 
 def step(text: str) -> None:

@@ -22,7 +22,7 @@ OPT_OUT: Final = (
     "opt out of the injection with the chart value podLabels or podAnnotations, or exempt the namespace"
 )
 
-_Problem = tuple[str, str, str]
+type _Problem = tuple[str, str, str]
 """A title, a summary and a remedy."""
 
 

@@ -30,7 +30,7 @@ _URL: Final = re.compile(r"(?:https?://)?(?:[^/?#]*@)?(?P<host>[^/?#]*)(?P<path>
 _HUB: Final = "docker.io"
 _HUB_INDEX: Final = "index.docker.io"
 
-Login = tuple[str, str]
+type Login = tuple[str, str]
 
 
 class SecretError(ValueError):

@@ -43,7 +43,7 @@ MAX_SPREAD_SECONDS: Final = 30.0
 MAX_READINGS: Final = 3
 """How often the mirror's account is read. At the limit, the last one is shown with the pod as it was then."""
 
-_Findings = Callable[[Mirror, str, KubeletPull], Sequence[Json]]
+type _Findings = Callable[[Mirror, str, KubeletPull], Sequence[Json]]
 
 _UNFINISHED: Final = frozenset({PullState.PULLING, PullState.FAILED})
 

@@ -15,7 +15,7 @@ from spegel_gossip.interfaces.routing import parse_key
 from spegel_gossip.oci.errors import InvalidDigestError, InvalidReferenceError
 from spegel_gossip.oci.reference import Reference, without_transport
 
-_Command = Callable[..., None]
+type _Command = Callable[..., None]
 
 SOCKET_FLAGS = ("config", "admin_socket", "state_dir")
 """The flags that determine the path of the running node's admin socket."""

@@ -34,7 +34,7 @@ lazy from spegel_gossip.diagnostics.doctor.image import MB, image_findings, is_a
 lazy from spegel_gossip.diagnostics.doctor.machine import examine, finding_from
 lazy from spegel_gossip.version import __version__
 
-_LoadSettings = Callable[[], dict[str, Any]]
+type _LoadSettings = Callable[[], dict[str, Any]]
 
 FINDINGS_TIMEOUT = 15.0
 """Seconds to wait for the running node's `doctor` results.

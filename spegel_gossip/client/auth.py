@@ -16,7 +16,7 @@ from spegel_gossip.client.progress import Tell, tell_nobody
 from spegel_gossip.errors import redact_url
 from spegel_gossip.net.challenges import Challenge
 
-Scopes = tuple[str, ...]
+type Scopes = tuple[str, ...]
 
 CLIENT_ID = "spegel-gossip"
 DEFAULT_LIFETIME = 60.0
@@ -45,7 +45,7 @@ class TokenRequest:
     authorization: str | None = field(default=None, repr=False)
 
 
-AskForToken = Callable[[TokenRequest], Awaitable[bytes]]
+type AskForToken = Callable[[TokenRequest], Awaitable[bytes]]
 """A function that sends a token request and returns the body of the successful response."""
 
 

@@ -146,7 +146,7 @@ def _parse_document(
     return ManifestDocument(Descriptor(digest, len(content), parsed.media_type), content, parsed, source)
 
 
-Choose = Callable[[Sequence[IndexEntry]], Awaitable[Sequence[IndexEntry]]]
+type Choose = Callable[[Sequence[IndexEntry]], Awaitable[Sequence[IndexEntry]]]
 
 
 class Tree:

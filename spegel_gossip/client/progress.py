@@ -63,7 +63,7 @@ class ProgressListener(Protocol):
         """Called when a mirror has failed, before the next mirror or the registry is tried."""
 
 
-Tell = Callable[[str], None]
+type Tell = Callable[[str], None]
 """A callback that shows the user a notice or warning."""
 
 

@@ -35,7 +35,7 @@ HTTPS_PORT = 443
 MAX_REDIRECTS = 10
 MAX_TOKEN_ANSWER_BYTES = 256 * 1024
 
-Body = Callable[[], httpx.AsyncByteStream] | bytes
+type Body = Callable[[], httpx.AsyncByteStream] | bytes
 """A request body. A stream is given as a factory, because the request may be resent."""
 
 

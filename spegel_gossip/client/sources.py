@@ -134,7 +134,7 @@ class Endpoints:
             )
 
 
-Job = tuple[Callable[..., Awaitable[None]], *tuple[Any, ...]]
+type Job = tuple[Callable[..., Awaitable[None]], *tuple[Any, ...]]
 """An async function and its arguments."""
 
 

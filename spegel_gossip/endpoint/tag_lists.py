@@ -20,7 +20,7 @@ from spegel_gossip.oci.request import parse_ns
 
 _COUNT = re.compile(r"[0-9]{1,9}")
 
-TagsOf = Callable[[str, str], Awaitable[Iterable[str]]]
+type TagsOf = Callable[[str, str], Awaitable[Iterable[str]]]
 """A callback that takes (registry, repository) and returns the repository's tags in any order."""
 
 

@@ -254,7 +254,7 @@ class PartialBlob(Protocol):
         """Close the reader. Calling this twice is safe."""
 
 
-Emit = Callable[[ContentEvent], Awaitable[None]]
+type Emit = Callable[[ContentEvent], Awaitable[None]]
 
 
 class ContentStore(Protocol):

@@ -96,13 +96,13 @@ class PullLogin:
         return text
 
 
-RoomGuard = Callable[[Reference, Callable[[], Digest | None]], AbstractContextManager[None]]
+type RoomGuard = Callable[[Reference, Callable[[], Digest | None]], AbstractContextManager[None]]
 """Surrounds the pull or copy of an image, and ends it with `PullFailedError` if the image does not fit.
 
 The second argument returns the image's digest, once that is known.
 """
 
-DescribeImage = Callable[[Reference, Digest], Awaitable[Image]]
+type DescribeImage = Callable[[Reference, Digest], Awaitable[Image]]
 """Lists the blobs that this node needs of the image with a name and a root."""
 
 

@@ -155,7 +155,7 @@ class Purge:
         return not self.local_ms < at_ms <= self.now_ms + MAX_CLOCK_LEAD_MS
 
 
-PurgeOf = Callable[[str], Purge | None]
+type PurgeOf = Callable[[str], Purge | None]
 """A callback that returns the purge in effect for a `registry/repository:tag`, if any."""
 
 
@@ -198,7 +198,7 @@ class BlobRouter(Protocol):
         """Record that a peer has sent bytes, or that it has not responded and must be skipped for a while."""
 
 
-KeyOf = Callable[[str, Digest], BlobKey]
+type KeyOf = Callable[[str, Digest], BlobKey]
 """A callback that returns the key under which a `registry/repository` finds a blob."""
 
 

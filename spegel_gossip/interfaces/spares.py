@@ -93,7 +93,7 @@ class Priority(Enum):
     USED = auto()
 
 
-Confirm = Callable[[], Awaitable[Image]]
+type Confirm = Callable[[], Awaitable[Image]]
 """Waits until a copy's name is certain, and returns the image to record. It raises an error to discard it."""
 
 

@@ -61,7 +61,7 @@ MAX_MANIFESTS: Final = 256
 MAX_UNREQUESTED: Final = 4_096
 """At the limit, reports omit the oldest blob that bypassed the mirror."""
 
-ImageManifests = Mapping[Digest, Manifest]
+type ImageManifests = Mapping[Digest, Manifest]
 """The stored manifests of one image."""
 
 

@@ -42,7 +42,7 @@ PAGE_SIZE: Final = 50
 
 JSON_PATCH: Final = "application/json-patch+json"
 
-Configure = Callable[[Configuration], None]
+type Configure = Callable[[Configuration], None]
 
 
 class ApiRequestError(SpegelGossipError):

@@ -111,7 +111,7 @@ MAX_RESTART_DELAY: Final = 60.0
 FAILURE_TTL: Final = 900.0
 """Seconds without a failure after which `doctor` stops warning about a task, and its backoff starts over."""
 
-TaskFunction = Callable[..., Awaitable[object]]
+type TaskFunction = Callable[..., Awaitable[object]]
 
 
 @dataclass(slots=True)

@@ -8,10 +8,10 @@ from spegel_gossip.oci.manifest import IndexEntry, Manifest, Platform
 from spegel_gossip.oci.media_type import MANIFESTS
 from spegel_gossip.oci.wholeness import MAX_DEPTH, MAX_MANIFESTS_VISITED
 
-ReadManifest = Callable[[Digest], Awaitable[Manifest | None]]
+type ReadManifest = Callable[[Digest], Awaitable[Manifest | None]]
 """Loads a manifest, or returns None if it is unavailable."""
 
-Follow = Callable[[Manifest], Sequence[IndexEntry]]
+type Follow = Callable[[Manifest], Sequence[IndexEntry]]
 """Selects the entries of an index to descend into."""
 
 

@@ -20,7 +20,7 @@ from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.util.resources import run_in_thread
 from spegel_gossip.util.textfiles import TextFileError, lowercase_keys
 
-_Credentials = tuple[bytes, bytes, bytes]
+type _Credentials = tuple[bytes, bytes, bytes]
 """A username, a password and an identity token."""
 
 

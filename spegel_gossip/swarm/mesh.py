@@ -12,7 +12,7 @@ from typing import Final
 
 SOURCES: Final = 5
 
-_Cycle = list[tuple[bytes, str]]
+type _Cycle = list[tuple[bytes, str]]
 
 
 class Mesh:

@@ -7,7 +7,7 @@ import trio
 
 from spegel_gossip.errors import one_failure
 
-Supervise = Callable[..., Awaitable[None]]
+type Supervise = Callable[..., Awaitable[None]]
 """Runs a task, given its name in `node/tasks.py`, its function and its arguments."""
 
 

@@ -224,7 +224,7 @@ class Finding:
             )
 
 
-FindingSource = Callable[[], Iterable[Finding]]
+type FindingSource = Callable[[], Iterable[Finding]]
 """A function that returns a component's current health check results without blocking."""
 
 _ORDER = list(Check)

@@ -13,4 +13,4 @@ class Health:
     """Current problems and their remedies, most severe first. A node can be ready despite problems."""
 
 
-HealthCheck = Callable[[], Health]
+type HealthCheck = Callable[[], Health]

@@ -13,7 +13,6 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from types import MappingProxyType
 from typing import Any
 
 import structlog
@@ -38,10 +37,10 @@ REQUESTS = Counter(
     ["status"],
 )
 
-Snapshot = Callable[[Mapping[str, str]], Awaitable[object]]
+type Snapshot = Callable[[Mapping[str, str]], Awaitable[object]]
 """A GET handler, which takes the query parameters and returns a JSON-serializable value."""
 
-Command = Callable[[Mapping[str, str]], Awaitable[object]]
+type Command = Callable[[Mapping[str, str]], Awaitable[object]]
 """A POST handler, which takes the request's JSON object and returns a JSON-serializable result."""
 
 LIMITS = Limits(max_connections=32)
@@ -56,7 +55,7 @@ UNLINK_TIMEOUT = 2.0
 SOCKET_CHECK_INTERVAL = 10.0
 """Seconds between checks that the socket file still exists."""
 
-_Response = tuple[int, object, dict[str, str]]
+type _Response = tuple[int, object, dict[str, str]]
 """Status, JSON body and extra headers."""
 
 
@@ -71,7 +70,7 @@ class AdminServer:
         self,
         path: Path,
         snapshots: Mapping[str, Snapshot],
-        commands: Mapping[str, Command] = MappingProxyType({}),
+        commands: Mapping[str, Command] = frozendict(),
     ) -> None:
         self._path = path
         self._routes = {"GET": snapshots, "POST": commands}

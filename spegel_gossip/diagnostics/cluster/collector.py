@@ -47,7 +47,7 @@ They bound the memory. They are high, because an unreachable member holds its pl
 At the limit, further requests wait.
 """
 
-ReportSource = Callable[[], Awaitable[bytes | None]]
+type ReportSource = Callable[[], Awaitable[bytes | None]]
 """Returns this node's encoded report, or None if the report is not ready and the caller should retry."""
 
 

@@ -34,7 +34,7 @@ WITH_CONCURRENT_UNPACKS: Final = (2, 2)
 _IF_PROHIBITED: Final = "if the pull fails with 412, the registry's policy blocks the image"
 _NOT_FOUND: Final = frozenset({"not-found", "not-found-or-no-route"})
 
-CheckRegistry = Callable[[str], ImageCause | None]
+type CheckRegistry = Callable[[str], ImageCause | None]
 """Tests the registry for a pull that gets its layers from peers (`HEAD`), or from the registry (`GET`).
 
 It returns None for a bare digest, which names no registry.

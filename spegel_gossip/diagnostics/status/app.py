@@ -26,7 +26,7 @@ Unchanged data is not resent. `status` includes the uptime, so it also serves as
 MAX_VIEWERS: Final = 16
 """Maximum number of concurrent event streams. Further browsers get an empty stream and retry."""
 
-Snapshot = Callable[[Mapping[str, str]], Awaitable[object]]
+type Snapshot = Callable[[Mapping[str, str]], Awaitable[object]]
 
 
 class EventStreams:

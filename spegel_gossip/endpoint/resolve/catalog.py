@@ -28,7 +28,7 @@ from spegel_gossip.oci.manifest import Manifest, ManifestKind, Platform
 from spegel_gossip.oci.platforms import normalize
 from spegel_gossip.oci.reference import Reference, TagName, pinned
 
-PullSources = Callable[[Digest], Awaitable[Collection[str]]]
+type PullSources = Callable[[Digest], Awaitable[Collection[str]]]
 """A callback that returns the `host/repository` names (without ports) that a manifest was pulled from."""
 
 _ANY_PLATFORM: Final = ""

@@ -64,7 +64,7 @@ from spegel_gossip.util.wakeups import Alarm
 LEAVE_TIMEOUT = 1.0
 """Maximum seconds spent announcing that this node is leaving. Other members then spread the news."""
 
-OnEvent = Callable[[MembershipEvent], None]
+type OnEvent = Callable[[MembershipEvent], None]
 
 
 class Gossip:

@@ -73,7 +73,7 @@ SAVE_INTERVAL = 30.0
 WARNING_DELAY = 3.0
 """Seconds after startup before failed joins are logged. Early failures are normal while other nodes start."""
 
-FindSeeds = Callable[[], Awaitable[Sequence[Address]]]
+type FindSeeds = Callable[[], Awaitable[Sequence[Address]]]
 
 
 class MemberCache:

@@ -9,7 +9,6 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from http import HTTPStatus
-from types import MappingProxyType
 from typing import Final
 from urllib.parse import parse_qsl, unquote
 
@@ -24,9 +23,9 @@ MAX_HEAD_BYTES: Final = 32 * 1024
 MAX_LENGTH_DIGITS: Final = 20
 """Maximum digits in Content-Length. httptools accepts more leading zeros than `int` can parse."""
 
-NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
+NO_HEADERS: Final[Mapping[str, str]] = frozendict()
 
-HeaderFields = Mapping[str, str | list[str]]
+type HeaderFields = Mapping[str, str | list[str]]
 """Headers to send. Each value in a list gets a line of its own, because commas cannot join `Set-Cookie`."""
 
 BODYLESS: Final = frozenset({204, 304})

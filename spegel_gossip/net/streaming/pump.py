@@ -48,7 +48,7 @@ class Responder(Protocol):
         """Record the number of body bytes sent."""
 
 
-BodyObserver = Callable[[BodyWriter], AbstractContextManager[object]]
+type BodyObserver = Callable[[BodyWriter], AbstractContextManager[object]]
 """A hook for measuring a transfer. The response body is sent inside the context manager that it returns."""
 
 READ_CHUNK = 256 << 10

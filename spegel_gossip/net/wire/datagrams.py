@@ -265,7 +265,7 @@ _SEND_FAILURES = {
     errno.EMSGSIZE: "too_large",
 }
 
-_Counters = tuple[Counter, Counter]
+type _Counters = tuple[Counter, Counter]
 
 
 def _counters(direction: str) -> dict[int, _Counters]:
@@ -293,7 +293,7 @@ class Sender:
     """The address that the datagram came from. It may differ from the address that the sender advertises."""
 
 
-DatagramHandler = Callable[[bytes, Sender], None]
+type DatagramHandler = Callable[[bytes, Sender], None]
 
 
 class Datagrams:

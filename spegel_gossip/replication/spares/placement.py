@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import Final
 
-Zones = Mapping[str, str]
+type Zones = Mapping[str, str]
 """Maps each member's name to its zone, or to an empty string if the zone is unknown."""
 
 MAX_COUNTED_COPIES: Final = 64

@@ -38,16 +38,16 @@ YOUNG_INTERVAL: Final = 30.0
 During the wait, this node marks its lookup results as possibly incomplete.
 """
 
-HolderRecords = Sequence[tuple[Holder, Record]]
-TagRecords = Sequence[tuple[Holder, Record, PackedKey]]
+type HolderRecords = Sequence[tuple[Holder, Record]]
+type TagRecords = Sequence[tuple[Holder, Record, PackedKey]]
 
-DescribeSwarm = Callable[[PackedKey, str, float], SwarmState | None]
+type DescribeSwarm = Callable[[PackedKey, str, float], SwarmState | None]
 """A callback that reports which nodes are downloading a blob.
 
 It takes the blob's key, the requesting node's name and the time.
 """
 
-OnHolder = Callable[[PackedKey, str, float], None]
+type OnHolder = Callable[[PackedKey, str, float], None]
 """A callback that receives (key, member name, now) each time a member advertises a blob or tag."""
 
 

@@ -41,7 +41,7 @@ MAX_FACTS_PER_TOPIC: Final = 64
 
 _TAG_KINDS: Final = (FactKind.CONFIRMED, FactKind.PRESUMED, FactKind.HELD)
 
-Entries = Sequence[tuple[FactKey, Fact]]
+type Entries = Sequence[tuple[FactKey, Fact]]
 
 
 class _SavedFacts(NamedTuple):

@@ -8,7 +8,7 @@ lazy import grpc
 
 from spegel_gossip.errors import ConfigError
 
-OpenChannel = Callable[[Path], "grpc.Channel"]
+type OpenChannel = Callable[[Path], grpc.Channel]
 
 CONTENT_PLUGIN = "io.containerd.content.v1.content"
 """The name of the content store's directory under containerd's root."""

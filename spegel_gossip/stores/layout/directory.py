@@ -42,7 +42,7 @@ HASH_CHUNK_BYTES = 4 * 1024 * 1024
 MAX_INDEX_ATTEMPTS = 10
 """Maximum number of attempts to update `index.json` while other programs keep changing the file."""
 
-Signature = tuple[int, int, int]
+type Signature = tuple[int, int, int]
 """A file's inode number, size and modification time."""
 
 INGEST_FILES = ("data", "ref", "total")

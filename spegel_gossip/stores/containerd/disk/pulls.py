@@ -24,7 +24,7 @@ CANCEL_DELAY: Final = 0.5
 MAX_HANDLED: Final = 4_096
 """At the limit, the oldest layer that is labelled to be kept is checked again."""
 
-Veto = Callable[[Digest, int], Awaitable[bool]]
+type Veto = Callable[[Digest, int], Awaitable[bool]]
 """Takes a pull's manifest and the bytes that it needs, and returns whether it has cancelled that pull."""
 
 

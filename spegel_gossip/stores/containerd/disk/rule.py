@@ -92,7 +92,7 @@ class StoredCopy:
 
 
 Holding = KeptLayer | StoredCopy
-_Costs = dict[tuple[Limit, Digest, str], int]
+type _Costs = dict[tuple[Limit, Digest, str], int]
 """The bytes or inodes that each blob or snapshot takes from a limit. Shared content counts once."""
 
 
