@@ -167,7 +167,8 @@ async def speed(pulls: ClusterPulls, *, saved: int) -> SpeedShape:
     else:
         verdict = (
             f"Peers saved {format_bytes(saved)} of registry traffic. Speed is unknown: "
-            "the same layers were never pulled from the registry and, at another time, from peers."
+            "since the mirrors last started, no layers have come from the registry and, at another time, "
+            "from peers."
         )
     if warm["pulls"]:
         mean, count = warm["seconds"] / warm["pulls"], format_count(warm["pulls"], "pull")
