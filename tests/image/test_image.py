@@ -5,14 +5,16 @@ import json
 import stat
 import subprocess
 import tarfile
+import tempfile
 import tomllib
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from image.programs import IMPORT_EVERYTHING, PYTHON, ROOT
+from image.programs import IMPORT_EVERYTHING, LIST_MISSING_FEATURES, PYTHON, READ_FROM_THE_PAGE_CACHE, ROOT
 from kubectl_spegel_gossip import session
 from kubelab.archives import read_archive
 from lab.built import image_archive, locked
@@ -39,6 +41,15 @@ def files(image: Artifact) -> dict[str, int]:
     return found
 
 
+@pytest.fixture(scope="module")
+def root(image: Artifact) -> Iterator[str]:
+    """The unpacked image. It is not in /tmp, because a tmpfs refuses reads that must not wait."""
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as directory:
+        for layer in image.blobs[1:]:
+            subprocess.run(["tar", "-xzC", directory], input=layer.head, check=True)
+        yield directory
+
+
 def test_the_image_is_small_and_runs_unprivileged(image: Artifact) -> None:
     config: dict[str, Any] = json.loads(image.blobs[0].head)
 
@@ -55,16 +66,21 @@ def test_the_image_has_no_shell_and_no_setuid_files(files: dict[str, int]) -> No
     assert not [path for path, mode in files.items() if mode & rights]
 
 
-def test_nothing_that_the_program_imports_was_pruned(image, tmp_path):
-    for layer in image.blobs[1:]:
-        subprocess.run(["tar", "-xzC", tmp_path], input=layer.head, check=True)
+def test_nothing_that_the_program_imports_was_pruned(root):
+    run("chroot", root, PYTHON, "-Ic", IMPORT_EVERYTHING, timeout=200)
 
-    run("chroot", str(tmp_path), PYTHON, "-Ic", IMPORT_EVERYTHING, timeout=200)
-
-    assert run("chroot", str(tmp_path), "/usr/local/bin/spegel-gossip", "version").strip() == __version__
+    assert run("chroot", root, "/usr/local/bin/spegel-gossip", "version").strip() == __version__
     # The second name is the one that the previous release's plugin calls.
     for name in (session.PYTHON, "python3.11"):
-        assert run("chroot", str(tmp_path), name, "-V").startswith("Python 3.15.")
+        assert run("chroot", root, name, "-V").startswith("Python 3.15.")
+
+
+def test_cached_bytes_are_read_without_a_thread(root):
+    assert run("chroot", root, PYTHON, "-Ic", READ_FROM_THE_PAGE_CACHE).strip() == "cached"
+
+
+def test_no_fallback_hides_a_missing_feature(root):
+    assert run("chroot", root, PYTHON, "-Ic", LIST_MISSING_FEATURES).strip() == "[]"
 
 
 def test_the_image_names_its_debian_release_for_scanners(files):
