@@ -13,6 +13,7 @@ import certifi
 
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.net.certificates import VERIFY_FLAGS, load_system_bundle
+from spegel_gossip.net.ciphers import prefer_cheapest_cipher
 from spegel_gossip.util.paths import exists
 
 AUTHORITIES_ENVVAR = "SSL_CERT_FILE"
@@ -25,6 +26,7 @@ def unchecked_tls_context() -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
+    prefer_cheapest_cipher(context)
     return context
 
 
@@ -50,6 +52,7 @@ def checked_tls_context(folders: Sequence[Path] = (), ca_files: Sequence[Path] =
     """
     context = ssl.create_default_context()
     context.verify_flags = VERIFY_FLAGS
+    prefer_cheapest_cipher(context)
     named = os.environ.get(AUTHORITIES_ENVVAR)
     paths = ssl.get_default_verify_paths()
     if named:
