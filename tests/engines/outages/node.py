@@ -53,8 +53,9 @@ async def _is_allowed(*_):
 
 
 class ResolvingNode:
-    def __init__(self, registry, *, has_cri=True, logins="unseen"):
+    def __init__(self, registry, *, has_cri=True, logins="unseen", policy=None):
         self._logins = logins
+        policy = policy or ("login" if logins == "checked" else "fallback")
         self.registry, self.attempts, self.test_pulls = registry, [], 0
         self._under_test = []
         self.most_repositories_under_test = 0
@@ -67,9 +68,7 @@ class ResolvingNode:
         tester, unused_direct = SimpleNamespace(pull=self._test_pull), SimpleNamespace(pull=self._test_pull)
         opinion = ContainerdOpinion(path, tester, unused_direct, self._own_login)
         self._mirror = LoneResolver(
-            RegistryConfig(
-                resolve_policies=ResolvePolicies.parse([".=login" if logins == "checked" else ".=fallback"])
-            ),
+            RegistryConfig(resolve_policies=ResolvePolicies.parse([f".={policy}"])),
             probe=prober.probe,
             endpoints_of=prober.endpoints_of,
             second_opinion=opinion.ask,

@@ -5,7 +5,9 @@ import trio
 
 from engines.outages.node import ResolvingNode
 from engines.outages.registry import HOST, Fault, Registry
+from fakes.lone_resolver import ROOT
 from spegel_gossip.endpoint.resolve.upstreams import CHECK_INTERVAL
+from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference
 
 NEAR, FAR = 0.002, 0.08
@@ -22,11 +24,16 @@ def round_trip():
 
 
 @pytest.fixture
-async def node(round_trip, nursery):
+def policy():
+    return "fallback"
+
+
+@pytest.fixture
+async def node(round_trip, policy, nursery):
     """A node that has pulled one image, long enough ago that the next pull needs a check."""
     registry = Registry(0, seed=0, round_trip=round_trip)
     with registry.serving_probes():
-        node = ResolvingNode(registry)
+        node = ResolvingNode(registry, logins="checked" if policy == "login" else "unseen", policy=policy)
         nursery.start_soon(node.resolver.run)
         assert await node.pull("team/held") == "registry"
         await trio.sleep(10 * CHECK_INTERVAL)
@@ -93,3 +100,57 @@ async def test_a_held_image_is_covered_at_the_first_attempt_after_a_new_image(
     await trio.sleep(seconds_between)
 
     assert await node.pull("team/held") == "cluster"
+
+
+async def waits_for_held_image(node, *, has_secret=True):
+    await node.pull("team/held", has_secret=has_secret)
+    return node.attempts[-1].decided_at > node.attempts[-1].began_at
+
+
+@pytest.mark.parametrize(
+    ("round_trip", "policy", "has_secret", "waits"),
+    [
+        (FAR, "public", True, False),
+        (FAR, "login", False, False),
+        (FAR, "login", True, True),
+        (FAR, "fallback", True, True),
+        (NEAR, "public", True, True),
+    ],
+)
+async def test_a_private_image_waits_for_a_far_check_only_if_an_outage_would_cover_the_pull(
+    node, has_secret, waits, autojump_clock
+):
+    assert await waits_for_held_image(node, has_secret=has_secret) == waits
+
+
+@pytest.mark.parametrize("policy", ["public"])
+@pytest.mark.parametrize("fault", OUTAGES, ids=str)
+async def test_an_open_image_is_covered_at_the_first_attempt(node, fault, autojump_clock):
+    image, host = Reference(HOST, "team/held", None, ROOT), RegistryEndpoint(f"http://{HOST}/v2")
+    await node.resolver.upstreams.probes.access.record_served(image, host, 1)
+    node.registry.fault = fault
+
+    assert await node.pull("team/held") == "cluster"
+
+
+@pytest.mark.parametrize("policy", ["public"])
+@pytest.mark.parametrize("fault", OUTAGES, ids=str)
+async def test_only_the_first_private_pull_of_an_outage_skips_the_check(node, fault, autojump_clock):
+    node.registry.fault = fault
+    waits = []
+    for _ in range(2):
+        waits.append(await waits_for_held_image(node))
+        await trio.sleep(CHECK_INTERVAL)
+
+    assert waits == [False, True]
+    assert [attempt.resolver for attempt in node.attempts[-2:]] == [None, None]
+
+
+@pytest.mark.parametrize("policy", ["public"])
+async def test_a_private_pull_sends_one_check_in_the_background(node, autojump_clock):
+    before = node.registry.requests
+
+    await node.ask_as_guest(Reference(HOST, "team/held", "v1", None))
+    assert node.registry.requests == before
+    await trio.sleep(1)
+    assert node.registry.requests == before + 1
