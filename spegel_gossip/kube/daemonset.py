@@ -11,23 +11,12 @@ import itertools
 import json
 import time
 from collections.abc import Callable
-from http import HTTPStatus
-from typing import Any, Final
-
-import urllib3
-from kubernetes.client import ApiException, AppsV1Api, Configuration
-from kubernetes.config import ConfigException
+from typing import Final
+from urllib.parse import quote
 
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.kube.output import PrintLine
-from spegel_gossip.net.api_server import (
-    API_CONNECT_TIMEOUT,
-    ApiRequestError,
-    api_client,
-    client_configuration,
-    configure_in_cluster,
-    describe_failure,
-)
+from spegel_gossip.net.api_server import Configure, NoSuchObjectError, RestClient, configure_in_cluster
 from spegel_gossip.util.backoff import backoff
 
 FIRST_API_INTERVAL: Final = 2.0
@@ -37,30 +26,22 @@ MAX_API_INTERVAL: Final = 30.0
 MAX_DAEMONSET_BYTES: Final = 4 * 1024 * 1024
 
 
-def has_daemonset(
-    namespace: str, name: str, *, configure: Callable[[Configuration], None] = configure_in_cluster
-) -> bool:
+def has_daemonset(namespace: str, name: str, *, configure: Configure = configure_in_cluster) -> bool:
     """Return whether the DaemonSet exists and is not being deleted.
 
     A deletion in the foreground lasts as long as one of its pods is on an unreachable node.
 
     Raises:
         ApiRequestError: the API server did not say.
+        ConfigError: no credentials were found.
     """
-    timeouts = (API_CONNECT_TIMEOUT, API_CONNECT_TIMEOUT)
+    api = RestClient(configure, kind="DaemonSet", rights=f"get the DaemonSet {name}")
+    path = f"/apis/apps/v1/namespaces/{quote(namespace, safe='')}/daemonsets/{quote(name, safe='')}"
     try:
-        with api_client(client_configuration(configure)) as client:
-            read: Any = AppsV1Api(client).read_namespaced_daemon_set
-            with read(name, namespace, _preload_content=False, _request_timeout=timeouts) as response:
-                return not json.loads(response.read(MAX_DAEMONSET_BYTES))["metadata"].get("deletionTimestamp")
-    except ApiException as exc:
-        if exc.status == HTTPStatus.NOT_FOUND:
-            return False
-        raise ApiRequestError(f"the API server returned {exc.status} {exc.reason}") from exc
-    except (urllib3.exceptions.HTTPError, ConfigException, OSError) as exc:
-        raise ApiRequestError(f"cannot reach the API server: {describe_failure(exc)}") from exc
-    except (ValueError, RecursionError, KeyError, TypeError, AttributeError) as exc:
-        raise ApiRequestError("the API server's response is not a DaemonSet") from exc
+        with api.request("GET", path) as response:
+            return not json.loads(response.read(MAX_DAEMONSET_BYTES))["metadata"].get("deletionTimestamp")
+    except NoSuchObjectError:
+        return False
 
 
 def wait_for_deletion(name: str, exists: Callable[[], bool], report: PrintLine) -> None:

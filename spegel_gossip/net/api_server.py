@@ -1,7 +1,7 @@
 """Credentials for the Kubernetes API server, and plain requests to it. Every call blocks.
 
 Import this module lazily, because the Kubernetes client adds over a third to a new mirror's memory. Requests
-avoid its `CoreV1Api`, whose import takes over a second of CPU time while a new node waits.
+avoid its generated classes: importing `CoreV1Api` takes over a second of CPU time while a new node waits.
 """
 
 import json
@@ -72,15 +72,7 @@ def use_proxy_from_environment(configuration: Configuration) -> None:
     configuration.no_proxy = ""
 
 
-def client_configuration(configure: Configure) -> Configuration:
-    configuration = Configuration()
-    # We retry ourselves. urllib3's retries would triple the time to notice dropped packets.
-    configuration.retries = False
-    configure(configuration)
-    return configuration
-
-
-def api_client(configuration: Configuration) -> ApiClient:
+def _api_client(configuration: Configuration) -> ApiClient:
     """Return a client that verifies certificates as kubectl does.
 
     Raises:
@@ -99,7 +91,7 @@ def api_client(configuration: Configuration) -> ApiClient:
     return client
 
 
-def describe_failure(error: BaseException) -> str:
+def _describe_failure(error: BaseException) -> str:
     """Return the cause of a failed request, in words that are the same on every node.
 
     urllib3's own messages contain the memory address of a connection object.
@@ -108,7 +100,7 @@ def describe_failure(error: BaseException) -> str:
         wrapped = [one for one in error.args if isinstance(one, Exception)]
         if cause := (wrapped[0] if wrapped else error.__cause__ or error.__context__):
             where = " at the proxy" if isinstance(error, urllib3.exceptions.ProxyError) else ""
-            return describe_failure(cause) + where
+            return _describe_failure(cause) + where
     if isinstance(error, TimeoutError | urllib3.exceptions.TimeoutError):
         return "the connection timed out"
     if isinstance(error, OSError) and error.strerror and error.filename is None:
@@ -139,14 +131,17 @@ class RestClient:
         `token` returns a bearer token to use instead of the pod's own.
 
         Raises:
-            ConfigError: no credentials were found.
+            ConfigError: no credentials were found, or they cannot be read.
         """
         self._kind = kind
         self._rights = rights
         self._token = token
+        self._configuration = Configuration()
+        # We retry ourselves. urllib3's retries would triple the time to notice dropped packets.
+        self._configuration.retries = False
         try:
-            self._configuration = client_configuration(configure)
-        except ConfigException as exc:
+            configure(self._configuration)
+        except (ConfigException, OSError) as exc:
             raise ConfigError(
                 f"no Kubernetes credentials ({exc}): run this in a pod with a ServiceAccount token"
             ) from exc
@@ -179,6 +174,8 @@ class RestClient:
     ) -> Iterator[urllib3.HTTPResponse]:
         """Send a request, with `body` as JSON if given. Errors from parsing the response are translated too.
 
+        A `read_timeout` below `API_CONNECT_TIMEOUT` also limits the time to connect.
+
         Raises:
             ApiRequestError: the request failed.
         """
@@ -195,7 +192,9 @@ class RestClient:
                     f"{configuration.host}{path}",
                     body=json.dumps(body) if body else None,
                     headers=headers | {"Content-Type": content_type},
-                    timeout=urllib3.Timeout(connect=API_CONNECT_TIMEOUT, read=read_timeout),
+                    timeout=urllib3.Timeout(
+                        connect=min(API_CONNECT_TIMEOUT, read_timeout), read=read_timeout
+                    ),
                     preload_content=False,
                 ) as response,
             ):
@@ -205,16 +204,16 @@ class RestClient:
                 if pool:  # A connection with an unread body cannot be reused.
                     response.read(MAX_NODE_BYTES)
         except (urllib3.exceptions.HTTPError, ConfigException, OSError) as exc:
-            raise ApiRequestError(f"cannot reach the API server: {describe_failure(exc)}") from exc
+            raise ApiRequestError(f"cannot reach the API server: {_describe_failure(exc)}") from exc
         except (ValueError, RecursionError, LookupError, TypeError, AttributeError) as exc:
             raise ApiRequestError(f"the API server's response is not a {self._kind}") from exc
 
     def pool(self) -> urllib3.PoolManager:
         """Return a pool in which a series of requests shares a connection. Use it in a `with` block."""
         try:
-            pool: urllib3.PoolManager = api_client(self._configuration).rest_client.pool_manager
+            pool: urllib3.PoolManager = _api_client(self._configuration).rest_client.pool_manager
         except (urllib3.exceptions.HTTPError, OSError) as exc:
-            raise ApiRequestError(f"cannot reach the API server: {describe_failure(exc)}") from exc
+            raise ApiRequestError(f"cannot reach the API server: {_describe_failure(exc)}") from exc
         return pool
 
     def _error(self, refusal: urllib3.HTTPResponse) -> ApiRequestError:

@@ -10,7 +10,7 @@ import importlib, pkgutil, spegel_gossip
 for module in pkgutil.walk_packages(spegel_gossip.__path__, "spegel_gossip."):
     importlib.import_module(module.name)
 import dns.asyncresolver, rich.progress, rich.traceback
-from kubernetes.client import DiscoveryV1Api
+from kubernetes.client import ApiClient
 import ctypes, glob
 for library in glob.glob("/usr/**/*.so", recursive=True):
     ctypes.CDLL(library)

@@ -13,30 +13,25 @@ Import this module lazily, for the reason given in `net/api_server.py`.
 import json
 import random
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
-from urllib.parse import quote
+from urllib.parse import quote, urlencode
 
 import structlog
-import urllib3
-from kubernetes.client import ApiException, Configuration, DiscoveryV1Api
-from kubernetes.config import ConfigException
 
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.membership.discovery.seeds import DiscoveryError
 from spegel_gossip.net.api_server import (
-    API_CONNECT_TIMEOUT,
     MAX_LIST_BYTES,
     MAX_NODE_BYTES,
     WATCH_DURATION,
     WATCH_SLACK,
     ApiRequestError,
-    api_client,
-    client_configuration,
+    Configure,
+    RestClient,
     configure_in_cluster,
-    describe_failure,
     watch_lines,
 )
 from spegel_gossip.swim.address import Address
@@ -65,14 +60,6 @@ MAX_BACKOFF: Final = 60.0
 FIRST_LIST_TIMEOUT: Final = 1.5
 """Seconds for which a seed lookup waits for the API server's first list of EndpointSlices."""
 
-_FAILURES: Final = (
-    urllib3.exceptions.HTTPError,
-    ApiException,
-    ConfigException,
-    ApiRequestError,
-    DiscoveryError,
-    OSError,
-)
 _NAMESPACE_FILE: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace")
 
 
@@ -85,7 +72,7 @@ class KubernetesSeeds:
         *,
         port: int,
         rng: random.Random,
-        configure: Callable[[Configuration], None] = configure_in_cluster,
+        configure: Configure = configure_in_cluster,
     ) -> None:
         """Configure the watch, which starts at the first `find`.
 
@@ -135,8 +122,8 @@ class KubernetesSeeds:
             try:
                 self._list_and_watch()
                 backoff, was_failing = INITIAL_BACKOFF, False
-            except _FAILURES as exc:
-                self._problem = f"cannot query the API server: {_describe(exc)}"
+            except (ApiRequestError, ConfigError, DiscoveryError) as exc:
+                self._problem = f"cannot query the EndpointSlices: {exc}"
                 if self._known is not before:
                     # The list request succeeded and only the watch broke, which is routine.
                     backoff, was_failing = INITIAL_BACKOFF, False
@@ -153,53 +140,37 @@ class KubernetesSeeds:
 
     def _list_and_watch(self) -> None:
         """List the EndpointSlices, then apply watch events until the watch ends."""
-        with api_client(client_configuration(self._configure)) as client:
-            api = DiscoveryV1Api(client)
-            version = self._list(api)
-            self._attempted.set()
-            for line in self._changes(api, version):
+        api = RestClient(
+            self._configure, kind="list of EndpointSlices", rights="list and watch EndpointSlices"
+        )
+        with api.request("GET", self._path(), read_timeout=LIST_TIMEOUT) as response:
+            body = response.read(MAX_LIST_BYTES + 1)
+        if len(body) > MAX_LIST_BYTES:
+            raise DiscoveryError(f"the list of EndpointSlices is longer than {MAX_LIST_BYTES} bytes")
+        version = self._slices.read_list_untrusted(body)
+        self._known = self._slices.addresses
+        self._attempted.set()
+        path = self._path(
+            watch="true",
+            allowWatchBookmarks="true",
+            resourceVersion=version,
+            timeoutSeconds=max(1, round(WATCH_DURATION)),
+        )
+        with api.request("GET", path, read_timeout=WATCH_DURATION + WATCH_SLACK) as response:
+            for line in watch_lines(response):
                 self._slices.read_change_untrusted(line)
                 self._known = self._slices.addresses
                 if self._closing.is_set():
                     return
 
-    def _list(self, api: DiscoveryV1Api) -> str:
-        response = self._query(api, LIST_TIMEOUT)
-        try:
-            body = response.read(MAX_LIST_BYTES + 1, decode_content=True)
-        finally:
-            response.close()
-        if len(body) > MAX_LIST_BYTES:
-            raise DiscoveryError(f"the list of EndpointSlices is longer than {MAX_LIST_BYTES} bytes")
-        version = self._slices.read_list_untrusted(body)
-        self._known = self._slices.addresses
-        return version
-
-    def _changes(self, api: DiscoveryV1Api, version: str) -> Iterator[bytes]:
-        response = self._query(
-            api,
-            WATCH_DURATION + WATCH_SLACK,
-            watch=True,
-            allow_watch_bookmarks=True,
-            resource_version=version,
-            timeout_seconds=max(1, round(WATCH_DURATION)),
-        )
-        try:
-            yield from watch_lines(response)
-        finally:
-            response.close()
-
-    def _query(self, api: DiscoveryV1Api, read_timeout: float, **options: Any) -> urllib3.HTTPResponse:  # noqa: ANN401
+    def _path(self, **options: str | int) -> str:
         namespace, _, name = self._service.rpartition("/")
-        call: Any = api.list_namespaced_endpoint_slice  # returns a urllib3 response without preloading
-        response: urllib3.HTTPResponse = call(
-            namespace or _own_namespace(),
-            label_selector=f"kubernetes.io/service-name={name}",
-            _preload_content=False,
-            _request_timeout=(API_CONNECT_TIMEOUT, read_timeout),
-            **options,
+        namespace = quote(namespace or _own_namespace(), safe="")
+        # The resource version is the server's text, and may hold surrogates.
+        query = urlencode(
+            {"labelSelector": f"kubernetes.io/service-name={name}", **options}, errors="replace"
         )
-        return response
+        return f"/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices?{query}"
 
 
 def _own_namespace() -> str:
@@ -210,17 +181,6 @@ def _own_namespace() -> str:
             f"cannot read {_NAMESPACE_FILE}: mount the ServiceAccount's token, or pass --kubernetes-service "
             "as NAMESPACE/NAME"
         ) from exc
-
-
-def _describe(error: Exception) -> str:
-    if isinstance(error, ApiException):
-        remedy = (
-            ": the ServiceAccount's Role must allow get, list and watch of EndpointSlices"
-            if error.status == 403
-            else ""
-        )
-        return f"the request failed with HTTP {error.status} {error.reason}{remedy}"
-    return describe_failure(error)
 
 
 class EndpointSlices:
@@ -307,9 +267,7 @@ def _text(mapping: object, key: str) -> str:
     return value if isinstance(value, str) else ""
 
 
-async def read_node_zone(
-    node: str, *, configure: Callable[[Configuration], None] = configure_in_cluster
-) -> str:
+async def read_node_zone(node: str, *, configure: Configure = configure_in_cluster) -> str:
     """Return the Node's zone label, or "" if it has none.
 
     Raises:
@@ -319,35 +277,13 @@ async def read_node_zone(
     return labels.get(_LABEL, "")
 
 
-def _get_node(node: str, configuration: Any) -> bytes:  # noqa: ANN401 - the client is only partly typed
-    """Request a Node without `CoreV1Api`, whose import would double the mirror's startup time."""
-    client: Any = api_client(configuration)
-    with (
-        client,
-        client.rest_client.pool_manager.request(
-            "GET",
-            f"{configuration.host}/api/v1/nodes/{quote(node, safe='')}",
-            headers={one["key"]: one["value"] for one in configuration.auth_settings().values()},
-            timeout=ZONE_TIMEOUT,
-            preload_content=False,
-        ) as response,
-    ):
-        if response.status != 200:
-            raise DiscoveryError(f"HTTP {response.status} {response.reason}")
-        return bytes(response.read(MAX_NODE_BYTES))
-
-
-def read_node_labels(
-    node: str, configure: Callable[[Configuration], None] = configure_in_cluster
-) -> dict[str, str]:
+def read_node_labels(node: str, configure: Configure = configure_in_cluster) -> dict[str, str]:
     """This call blocks, and raises `DiscoveryError`."""
+    path = f"/api/v1/nodes/{quote(node, safe='')}"
     try:
-        document = json.loads(_get_node(node, client_configuration(configure)))
-        labels = document["metadata"].get("labels", {}).items()
-    except _FAILURES as exc:
-        raise DiscoveryError(f"cannot read the labels of Node {node}: {describe_failure(exc)}") from exc
-    except (ValueError, RecursionError, KeyError, TypeError, AttributeError) as exc:
-        raise DiscoveryError(
-            f"cannot read the labels of Node {node}: the API server's response is not a Node"
-        ) from exc
+        api = RestClient(configure, kind="Node", rights="get nodes")
+        with api.request("GET", path, read_timeout=ZONE_TIMEOUT) as response:
+            labels = json.loads(response.read(MAX_NODE_BYTES))["metadata"].get("labels", {}).items()
+    except (ApiRequestError, ConfigError) as exc:
+        raise DiscoveryError(f"cannot read the labels of Node {node}: {exc}") from exc
     return {key: value for key, value in labels if isinstance(value, str)}

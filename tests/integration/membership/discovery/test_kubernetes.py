@@ -159,7 +159,7 @@ async def test_a_silent_watch_times_out(server: api.ApiServer, watch: Callable[.
 @pytest.mark.parametrize(
     ("lie", "words"),
     [
-        (api.body({"kind": "Status", "code": 403}, 403), "403.*Role must allow"),
+        (api.body({"kind": "Status", "code": 403}, 403), "403.*allow the ServiceAccount to list and watch"),
         (api.body({"kind": "PodList", "items": []}), "not an EndpointSliceList"),
         (api.body({"kind": "EndpointSliceList", "items": "many"}), "not an EndpointSliceList"),
         (api.body([1, 2]), "not a JSON object"),
@@ -205,6 +205,14 @@ async def test_malformed_slices_are_skipped(
 
     # The number 1 is read as "1", which is not a valid address.
     assert await watch().find() == (A, B)
+
+
+async def test_an_oversized_list_is_refused(server, watch, monkeypatch) -> None:
+    monkeypatch.setattr(kubernetes, "MAX_LIST_BYTES", 100)
+    server.lists = [api.listing(SLICE)]
+
+    with pytest.raises(DiscoveryError, match="longer than 100 bytes"):
+        await watch().find()
 
 
 async def test_an_empty_service_is_not_an_error(

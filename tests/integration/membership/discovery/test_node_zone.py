@@ -68,6 +68,7 @@ async def test_the_request_carries_the_service_accounts_token(server: api.ApiSer
         environ = {"KUBERNETES_SERVICE_HOST": "127.0.0.1", "KUBERNETES_SERVICE_PORT": "1"}
         InClusterConfigLoader(str(file), str(file), environ=environ).load_and_set(configuration)
         configuration.host, configuration.ssl_ca_cert = server.url, None
+        configuration.refresh_api_key_hook = None  # It would restore the pod's own address and CA.
 
     server.lists = [answer]
 
