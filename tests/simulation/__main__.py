@@ -17,6 +17,7 @@ from pathlib import Path
 from simulation import scenario as values
 from simulation.aged_oracle import judge_aged
 from simulation.aged_story import draw_aged
+from simulation.budget import objections
 from simulation.draw import FAR_CHANCE, SITES_CHANCE, draw
 from simulation.faults import slow_nodes
 from simulation.mutations import MUTATIONS
@@ -32,6 +33,7 @@ def main():
     parser.add_argument("cases", nargs="+", metavar="SEED | FIRST-LAST | FILE.py")
     parser.add_argument("--jobs", type=int, default=1, help="processes to run at once")
     parser.add_argument("--minutes", type=float, default=math.inf, help="stop after this time")
+    parser.add_argument("--allow-usual", action="store_true", help="accept the usual share of minor findings")
     parser.add_argument("--shrink", action="store_true", help="reduce a failing scenario first")
     parser.add_argument("-v", "--verbose", action="store_true", help="show each request and log line")
     parser.add_argument("--mutate", choices=MUTATIONS, help="put a deliberate bug into the product")
@@ -147,7 +149,13 @@ def _survey(seeds, options):
             if time.monotonic() > ends_at:
                 break
     _summarize(outcomes)
-    return any(finding.rule in RULES for outcome in outcomes for finding in outcome.findings)
+    broken = {outcome.seed: {one.rule for one in outcome.findings} & {*RULES} for outcome in outcomes}
+    print(f"{sum(map(bool, broken.values()))} of {len(broken)} seeds break a rule")
+    if not options.allow_usual:
+        return any(broken.values())
+    problems = list(objections(broken))
+    print(*problems or ["that is within the usual share"], sep="\n")
+    return bool(problems)
 
 
 def _summarize(outcomes):
