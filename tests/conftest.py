@@ -5,9 +5,11 @@ import faulthandler
 import gc
 import os
 import random
+import re
 import signal
 import sys
 import warnings
+from collections import Counter
 from contextlib import contextmanager
 
 import pytest
@@ -46,11 +48,24 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         help="the platform of the tests in tests/kube",
     )
     parser.addoption(
+        "--part",
+        type=_parse_part,
+        metavar="N/COUNT",
+        help="deal the selected files into COUNT parts, and run only part N",
+    )
+    parser.addoption(
         "--shuffle",
         type=int,
         metavar="SEED",
         help="draw the order of the files, of each file's tests and of trio's tasks from this seed",
     )
+
+
+def _parse_part(text: str) -> tuple[int, int]:
+    match = re.fullmatch(r"(\d+)/(\d+)", text)
+    if not match or not 1 <= int(match[1]) <= int(match[2]):
+        raise pytest.UsageError(f"--part is {text!r}. Write it as 1/3, 2/3 or 3/3.")
+    return int(match[1]), int(match[2])
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -63,13 +78,24 @@ def pytest_configure(config: pytest.Config) -> None:
         "markers", "redirected: for a containerd that follows the mirror to the lab's registry"
     )
     config.addinivalue_line("markers", "two_ways: for a containerd that pulls by its transfer service or not")
+    config.addinivalue_line(
+        "markers", "differs_by_version: runs on every supported containerd before a release"
+    )
     config.addinivalue_line("markers", "slow: takes more than ten seconds; left to scripts/test all")
     config.addinivalue_line("markers", "matrix: covered elsewhere on every change; left to scripts/test all")
     # Hypothesis looks for references to its own generator, and cannot see those that `gc.freeze` hides.
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
 
 
+@pytest.hookimpl(trylast=True)  # after every other selection
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if part := config.getoption("part"):
+        number, count = part
+        # Dealing the files by size gives each part a similar number of cases.
+        by_size = [path for path, _ in Counter(item.path for item in items).most_common()]
+        files = by_size[number - 1 :: count]
+        config.hook.pytest_deselected(items=[item for item in items if item.path not in files])
+        items[:] = [item for item in items if item.path in files]
     if (seed := config.getoption("shuffle")) is not None:
         # A file's tests stay together, because they may share an expensive fixture.
         def rank(item: pytest.Item) -> list[float]:

@@ -55,6 +55,12 @@ def _numbers(version: str) -> tuple[int, ...]:
     return (0,) if version == "debian" else tuple(map(int, version.split(".")))
 
 
+def pytest_itemcollected(item: pytest.Function) -> None:
+    """Give the mark `differs_by_version` to each case that implies it, so that `-m` finds them all."""
+    if item.get_closest_marker("redirected") or getattr(item.module, "DIFFERS_BY_VERSION", False):
+        item.add_marker("differs_by_version")
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     # Remove the cases that do not apply to their containerd, because a skipped test fails in CI.
     wanted = config.getoption("--containerd")

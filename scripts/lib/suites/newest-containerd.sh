@@ -22,12 +22,10 @@ if [ "${1:-}" = --list ]; then
 fi
 need_lab
 ensure_venv
-by_version=$(grep -rl '^DIFFERS_BY_VERSION = True' tests/e2e)
 failed=
 for release in $releases; do
     sh scripts/make containerd "$release"
-    # shellcheck disable=SC2086 # a list of words
-    sh scripts/test e2e --containerd "$release" -n 2 --dist loadfile $by_version || failed="$failed e2e-$release"
+    sh scripts/test e2e --containerd "$release" -n 2 --dist loadfile -m differs_by_version || failed="$failed e2e-$release"
     sh scripts/test twin tests/twin/by_release.py 1-4 --quick --jobs 3 --containerd "$release" || failed="$failed twin-$release"
 done
 [ -z "$failed" ] || fail "these runs failed:$failed. docs/internals/containerd.md says what each change means for a pull."

@@ -74,6 +74,7 @@ def test_an_image_that_is_removed_during_its_test_pull_is_not_downloaded(running
 
 
 @pytest.mark.two_ways
+@pytest.mark.differs_by_version
 def test_the_refusal_of_an_image_verifier_is_not_blamed_on_the_mirror(node, tmp_path, monkeypatch):
     (tmp_path / "refuse").write_text("#!/bin/sh\necho failed to resolve the signature\nexit 1\n")
     (tmp_path / "refuse").chmod(0o755)

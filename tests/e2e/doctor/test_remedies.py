@@ -70,6 +70,7 @@ def unwrapped(output):
 
 
 @pytest.mark.parametrize("folder", ["_default", matrix(HOST)])
+@pytest.mark.differs_by_version
 def test_a_file_that_a_script_skipped_because_the_mirror_had_created_it(lab, start, folder):
     files = {str(SYSTEM_CAS): "", "/etc/containerd/ca.pem": lab.registry.authority.read_text()}
     listed = [f"--mirror-registry={HOST}"] if folder == HOST else []

@@ -168,6 +168,7 @@ SERVED = {
 
 
 @pytest.mark.parametrize("case", SERVED)
+@pytest.mark.differs_by_version
 def test_a_pull_takes_the_same_round_trips(shared_lab, tls, case):
     node, catalog = shared_lab.nodes[0], RealCatalog()
     real, model = Hosts(catalog, SERVED[case]), Hosts(catalog, SERVED[case])

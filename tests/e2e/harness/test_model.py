@@ -26,6 +26,8 @@ from spegel_gossip.pullpath.containerd_config.checks import has_destination_poli
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.service import ContainerdService
 
+pytestmark = pytest.mark.differs_by_version
+
 CONTAINERD_VERSIONS = (OLDEST, NEWEST)
 NODES = 1
 SIZE = 3_000_000

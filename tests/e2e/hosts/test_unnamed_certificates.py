@@ -48,6 +48,7 @@ def test_a_link_to_nowhere_fails_no_pull_that_succeeds_with_no_mirror(lab, boot,
     ] == []
 
 
+@pytest.mark.differs_by_version
 def test_an_empty_ca_fails_no_pull_and_takes_a_killed_mirrors_entry_out(lab, boot, containerd_version):
     lab.registry.push(images.image(16_201, [20_000]), "team/app")
     (node,) = boot(default_chart(files={FILE: SERVER}), count=1)
@@ -68,6 +69,7 @@ def test_an_empty_ca_fails_no_pull_and_takes_a_killed_mirrors_entry_out(lab, boo
 
 
 @pytest.mark.matrix
+@pytest.mark.differs_by_version
 def test_a_link_that_leaves_the_pods_mounts_is_left_to_containerd_until_the_file_names_it(
     lab, boot, containerd_version
 ):

@@ -61,6 +61,7 @@ def start(lab, *flags, can_redirect=True):
         matrix("blocked", True, ["--warm=team/app", ROOMY], True, "412", id="warm"),
     ],
 )
+@pytest.mark.differs_by_version
 def test_a_blocked_image_stays_blocked_until_the_block_ends(
     lab, front, refusal, is_private, flags, can_redirect, status
 ):

@@ -8,6 +8,7 @@ from contextlib import closing
 import pytest
 
 from lab import images, kubelet
+from lab.containerd import BOTH
 from lab.images import MIB
 from lab.node import MIRROR_PORT
 from lab.process import Process, run, wait_until
@@ -16,6 +17,7 @@ from spegel_gossip.stores.containerd.api import cri_pb2
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.service import ContainerdService
 
+CONTAINERD_VERSIONS = BOTH
 NODES = 2
 
 SEEDS = itertools.count(3400)
@@ -110,6 +112,7 @@ def push(lab, tag="v1", layers=(MIB, MIB)):
         pytest.param(CERTS, True, id="talos", marks=pytest.mark.matrix),
     ],
 )
+@pytest.mark.differs_by_version
 def test_a_second_pull_costs_the_registry_no_blob_and_uninstalling_leaves_nothing(
     lab, nodes, config_path, discards
 ):

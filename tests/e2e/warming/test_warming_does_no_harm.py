@@ -315,6 +315,7 @@ def has_ended_a_warming(node):
     ("cause", "stays_busy"),
     [("not mounted", True), rarely("not mounted", False), rarely("unreadable", False)],
 )
+@pytest.mark.differs_by_version
 def test_a_flush_of_the_whole_file_system_waits_for_other_programs_data(
     lab, tmp_path, monkeypatch, cause, stays_busy
 ):
@@ -401,6 +402,7 @@ def test_a_node_that_cannot_measure_its_snapshots_needs_a_budget(lab):
 
 
 @pytest.mark.matrix
+@pytest.mark.differs_by_version
 def test_a_warm_snapshot_has_the_labels_of_a_pulled_one(lab):
     a, b = boot(lab)
     lab.start_nodes(WARM, ROOMY)
