@@ -1,5 +1,5 @@
-# Runs scripts/test ci, and scripts/test all once a week. Only the weekly run tries the newest release of every Python
-# package and of containerd, in its steps newest-packages and newest-containerd.
+# Runs scripts/test ci for each change, and scripts/test all once a week, on request and before a release. Only the
+# latter tries the newest release of every Python package and of containerd.
 #
 # No test runs this file on GitHub (docs/support.md).
 name: ci
@@ -9,10 +9,12 @@ on:
   pull_request:
   schedule:
     - cron: "17 3 * * 6"
+  workflow_dispatch:
+  workflow_call:
 permissions:
   contents: read
 jobs:
-  # GitHub ends a job after six hours, so each step of scripts/test all gets a job of its own.
+  # Each step of scripts/test all gets a job of its own, which should take at most about an hour.
   plan:
     runs-on: ubuntu-24.04
     outputs:
@@ -22,12 +24,15 @@ jobs:
         with:
           persist-credentials: false
       - id: list
+        # A called workflow sees its caller's event, which for a release is the push of a tag.
         run: |
-          if [ "$GITHUB_EVENT_NAME" = schedule ]; then
-            commands=$(sh scripts/test all --list | sed -n 's|^[^ ]|scripts/test all &|p')
-          else
-            commands=.ci/run
-          fi
+          case "$GITHUB_EVENT_NAME $GITHUB_REF_TYPE" in
+          "push branch" | "pull_request "*) commands=.ci/run ;;
+          *)
+            steps=$(sh scripts/test all --list)
+            commands=$(echo "$steps" | sed -n 's|^[^ ]|scripts/test all &|p')
+            ;;
+          esac
           echo "commands=$(echo "$commands" | jq -cnR '[inputs]')" >>"$GITHUB_OUTPUT"
   ci:
     needs: plan
@@ -36,7 +41,7 @@ jobs:
       matrix:
         command: ${{ fromJSON(needs.plan.outputs.commands) }}
     runs-on: ubuntu-24.04
-    timeout-minutes: ${{ github.event_name == 'schedule' && 360 || 90 }}
+    timeout-minutes: ${{ matrix.command == '.ci/run' && 90 || 180 }}
     container:
       image: golang:1.27-bookworm # Go builds containerd 2.x and Kubernetes
       options: --privileged # for network namespaces, overlay mounts and containerd

@@ -9,7 +9,11 @@ on:
 permissions:
   contents: read
 jobs:
+  # Nothing is published until every step of scripts/test all has passed.
+  tests:
+    uses: ./.github/workflows/ci.yml
   release:
+    needs: tests
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     container:

@@ -1,13 +1,14 @@
-# The release test: CI, k3s, kubeadm, a booted guest, and every supported containerd.
+# Every test: the release check, k3s, Cilium, a booted guest, and the long cases.
 #
-# Runs everything in CI, k3s, kubeadm, a booted guest, the cases marked `slow` or `matrix`, and each end-to-end case
-# on every supported containerd. Takes hours and needs root. A missing tool or a skipped test fails its step.
-# The run continues after a failed step, and ends with a table.
+# Also runs the cases marked `slow` or `matrix`, and each end-to-end case on every containerd that it declares.
+# Takes many hours and needs root, so the hosted workflows give each step a job. A missing tool or a skipped test
+# fails its step. The run continues after a failed step, and ends with a table.
 #   scripts/test all            every step
 #   scripts/test all STEP...    only these steps; each builds the programs that it needs
 #   scripts/test all --list     the steps and their commands
 export CI=true
 . scripts/lib/named_steps.sh
+. scripts/lib/version_steps.sh
 suite="sh scripts/test"
 make="sh scripts/make"
 pytest=".venv/bin/pytest -q"
@@ -16,15 +17,13 @@ neighbours=tests/e2e/clients/test_neighbours.py
 define_step lint "$suite lint"
 define_step fast "$suite fast -m ''"
 define_step clusters "$suite clusters -m '' --timeout 1800"
+define_step seeds "$suite seeds"
 define_step newest-packages "$suite newest-packages"
 define_step newest-containerd "$suite newest-containerd"
-for version in debian 1.7.36 2.0.15 2.1.9 2.2.10 2.3.9 2.4.4; do
-    build="$make containerd $version"
-    [ $version != debian ] || build=true
-    define_step "e2e-$version" "$build" "$make splitting-containerd" "$make docker" "$make skopeo" "$make registries" \
-        "PATH=\"\$PWD/.tools/docker:\$PATH\" $suite e2e others --containerd $version -m '' --ignore=$neighbours"
-    define_step "herds-$version" "$build" "$suite e2e herds --containerd $version -m ''"
-done
+define_parts e2e 3 "$make splitting-containerd" "$make docker" "$make skopeo" "$make registries" \
+    "PATH=\"\$PWD/.tools/docker:\$PATH\" $suite e2e others -m '' --ignore=$neighbours"
+define_step herds "$suite e2e herds -m ''"
+define_version_steps differs_by_version
 define_step clients "$make containerd 2.4.4" "$make docker" "$make nerdctl 2.2.2" "$make nerdctl 2.4.2" \
     "PATH=\"\$PWD/.tools/docker:\$PATH\" $pytest $neighbours"
 define_step twin "$make containerd 2.1.9" "$make containerd 2.4.4" "$make helm" "$pytest -n 4 --timeout 1200 tests/twin"
@@ -35,8 +34,8 @@ define_step chaos "$make containerd 2.4.4" "$pytest tests/chaos"
 define_step deploy "$suite deploy"
 define_step browser "$suite browser"
 define_step image "$make trivy" "$suite image -m ''"
-define_step k3s "$suite k3s tests/kube"
-define_step kubeadm-newest "$make containerd 2.4.3" "$make flux" "$make argocd" "$make cosign" "$suite kubeadm 1.37.2 -m ''"
+define_parts k3s 3 "$suite k3s tests/kube"
+define_parts kubeadm-newest 5 "$make containerd 2.4.3" "$make flux" "$make argocd" "$make cosign" "$suite kubeadm 1.37.2 -m ''"
 define_step kubeadm "$suite kubeadm"
 define_step kubeadm-ipv6 "$suite kubeadm --kubernetes kubeadm-ipv6"
 define_step cilium "$suite cilium"
