@@ -2,7 +2,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from spegel_gossip.swarm.schedule import BOUND, FACTOR, Rates, Schedule, Work
+from spegel_gossip.swarm.schedule import BOUND, FACTOR, MIN_PROGRESS, SLACK, Rates, Schedule, Work
 
 RATES = Rates(total=1e6, per_blob=1e6)
 TICK = 0.1
@@ -67,3 +67,35 @@ def test_what_the_registry_sent_before_it_was_measured_is_charged_at_its_rate():
             schedule.advance(0.0, each, requests=1, in_transit=0)
 
     assert late.waited == early.waited == pytest.approx(0.8)
+
+
+def after(arrivals, *, rates=RATES, in_transit=0, are_blobs=False):
+    """Return a schedule after one tick for each number of bytes in `arrivals`."""
+    schedule = Schedule()
+    for count in arrivals:
+        schedule.record(received=count, is_completed=are_blobs and count > 0)
+        schedule.advance(TICK, rates, requests=1, in_transit=in_transit)
+    return schedule
+
+
+def test_tiny_blobs_that_arrive_as_fast_as_from_a_far_registry_keep_its_pace():
+    assert not after([100] * 50, rates=RATES._replace(latency=TICK), are_blobs=True).is_slipping
+
+
+@pytest.mark.parametrize(("are_blobs", "is_stalled"), [(True, False), (False, True)])
+def test_a_trickle_is_a_stall_unless_it_completes_blobs(are_blobs, is_stalled):
+    assert (after([MIN_PROGRESS // 100] * 50, are_blobs=are_blobs).stalled_for > SLACK) == is_stalled
+
+
+def test_bursts_at_the_registrys_pace_do_not_put_a_pull_behind():
+    burst = int(RATES.total * 2)
+
+    assert after([burst, *[0] * 19], in_transit=burst).behind <= 0
+
+
+def test_a_fast_start_does_not_hide_a_slow_spell():
+    assert after([*[int(RATES.total)] * 50, *[MIN_PROGRESS // 4] * 50]).behind == SLACK
+
+
+def test_a_pull_that_gets_bytes_is_not_behind_an_unknown_rate():
+    assert not after([MIN_PROGRESS] * 50, rates=Rates()).is_slipping
