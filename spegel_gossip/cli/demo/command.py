@@ -60,5 +60,7 @@ def demo(nodes: int, size: int, seed: int, keep: bool, picture: Path | None) -> 
         print_line(f"Check failed: {failure.step}", err=True)
         print_line(f"  expected: {failure.expected}", err=True)
         print_line(f"  seen:     {failure.seen}", err=True)
+        for number, line in enumerate(failure.crash.splitlines()):
+            print_line(f"  {'' if number else 'process:':10}{line}", err=True)
         print_line(f"  logs:     {failure.logs}", err=True)
         raise click.exceptions.Exit(1) from failure

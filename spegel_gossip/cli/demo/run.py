@@ -71,7 +71,7 @@ async def _run_scenario(
 ) -> None:
     demo = DemoState()
     write = (lambda _: None) if console.is_terminal else (lambda line: console.print(Text(line)))
-    scenario = Scenario(cluster, demo, StepRunner(demo, write, cluster.folder), rng, size)
+    scenario = Scenario(cluster, demo, StepRunner(demo, write, cluster.folder, cluster.crash), rng, size)
     try:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(poll_nodes, cluster, demo)

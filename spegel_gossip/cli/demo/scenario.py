@@ -53,19 +53,23 @@ _REQUESTS = "spegel_gossip_registry_requests_total"
 class CheckError(DemoError):
     """A step of the demo failed, timed out or had an unexpected result."""
 
-    def __init__(self, step: str, expected: str, seen: str, logs: Path) -> None:
+    def __init__(self, step: str, expected: str, seen: str, logs: Path, crash: str) -> None:
         super().__init__(f"{step}: expected {expected}; seen: {seen}; the logs are in {logs}")
         self.step = step
         self.expected = expected
         self.seen = seen
         self.logs = logs
+        self.crash = crash
 
 
 class StepRunner:
     """Runs the demo's steps and records the checks that pass. A failed check ends the demo."""
 
-    def __init__(self, demo: DemoState, write: Callable[[str], None], logs: Path) -> None:
-        """Create a runner that prints lines with `write`. Failure messages refer to the directory `logs`."""
+    def __init__(
+        self, demo: DemoState, write: Callable[[str], None], logs: Path, crash: Callable[[], str]
+    ) -> None:
+        """Failures refer to the directory `logs`. `crash` returns a failed process's error, if any."""
+        self._crash = crash
         self._demo = demo
         self._write = write
         self._logs = logs
@@ -117,6 +121,8 @@ class StepRunner:
             with trio.move_on_at(started_at + within):
                 seen = await poll()
                 if seen != expected:
+                    if self._crash():
+                        raise self._failure(description, "a process has ended")
                     await trio.sleep(CHECK_INTERVAL)
         seconds = trio.current_time() - started_at
         after = f", after {seconds:.1f} s" if seconds >= CHECK_INTERVAL else ""
@@ -126,7 +132,7 @@ class StepRunner:
         self._write(f"{self._demo.seconds(trio.current_time()):6.1f}  {text}")
 
     def _failure(self, expected: str, seen: str) -> CheckError:
-        return CheckError(self._step.title, expected, seen, self._logs)
+        return CheckError(self._step.title, expected, seen, self._logs, self._crash())
 
 
 class Scenario:

@@ -151,11 +151,34 @@ def test_a_failed_check_is_reported_with_the_logs(folder: Path) -> None:
     assert "Check failed: all 3 nodes pull the image" in told
     assert "expected: no failure" in told
     assert "cannot connect" in told
+    assert "process:  registry was killed by signal 9" in told
     (logs,) = left_behind(folder)
     assert f"logs:     {logs}" in told
     assert {path.suffix for path in logs.iterdir()} == {".log"}
     assert len(list(logs.glob("node-?.log"))) == 3
     assert processes_of(folder) == {}
+
+
+def test_a_node_ignores_source_in_the_working_directory_and_its_error_is_shown(folder: Path) -> None:
+    (folder / "spegel_gossip").mkdir()
+    (folder / "spegel_gossip/__init__.py").write_text("raise ImportError('an unbuilt clone')")
+    # Only the demo's nodes get a flag that does not exist.
+    program = (
+        "from spegel_gossip.cli.demo.cluster import Cluster; start = Cluster.start;"
+        "Cluster.start = lambda self, node, *_, **__: start(self, node, flags=['--no-such-flag']);"
+    )
+
+    done = subprocess.run(
+        [sys.executable, "-P", "-c", program + DEMO[2], "demo", *SMALL],
+        cwd=folder,
+        capture_output=True,
+        text=True,
+        timeout=WAIT_TIMEOUT,
+        check=False,
+    )
+
+    assert done.returncode == 1
+    assert re.search(r"process:  \S+ exited with status 2\n.*--no-such-flag", done.stderr, re.DOTALL)
 
 
 def test_a_demo_that_is_kept_running_can_be_queried_until_ctrl_c(folder: Path) -> None:

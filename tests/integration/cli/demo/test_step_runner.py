@@ -18,7 +18,7 @@ class Stage:
     def __init__(self) -> None:
         self.lines: list[str] = []
         self.picture = DemoState(steps=[DemoStep("first"), DemoStep("second")])
-        self.runner = StepRunner(self.picture, self.lines.append, LOGS)
+        self.runner = StepRunner(self.picture, self.lines.append, LOGS, str)
 
 
 async def test_a_step_prints_its_title_checks_and_duration(
