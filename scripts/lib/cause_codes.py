@@ -65,7 +65,7 @@ MEANINGS = {
     "truncated": "A download was shorter than the manifest says.",
     "unknown": "Nothing shows the cause.",
     "unknown-ca": "containerd does not trust the CA of the server's certificate.",
-    "unpack-failed": "containerd could not unpack a layer on the node, or has stopped unpacking.",
+    "unpack-failed": "containerd could not unpack a layer on the node, or has given up the pull.",
     "unreachable": "The node cannot connect to a server.",
     "untested": "The mirror lacks the registry's CA, and cannot tell whether containerd has it.",
     "verifier": "An image verifier on the node does not accept the image.",

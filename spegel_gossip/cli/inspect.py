@@ -27,6 +27,7 @@ from spegel_gossip.diagnostics.admin.shapes import (
     StoreShape,
 )
 from spegel_gossip.diagnostics.cluster.shapes import CatalogShape
+from spegel_gossip.oci.digest import is_short_digest
 from spegel_gossip.util.findings import format_bytes
 
 SHOWN_CLOCK_OFFSET = 5.0
@@ -174,8 +175,12 @@ def ring(key: str | None, as_json: bool, socket: Path) -> None:
 @click.argument("key", metavar="IMAGE|DIGEST")
 @admin_options
 def holders(key: str, as_json: bool, socket: Path) -> None:
-    """List the nodes that hold the given image or blob."""
-    response: HoldersShape = admin_get(socket, "/holders", {"key": key_argument(key)})
+    """List the nodes that hold the given image or blob.
+
+    A tag means its newest image in the cluster. A digest may be short, as `images` prints it.
+    """
+    query = {"key": key if is_short_digest(key) else key_argument(key)}
+    response: HoldersShape = admin_get(socket, "/holders", query)
     if image_size := _image_size(response, socket):
         response["image_size"] = image_size
     if as_json:

@@ -12,10 +12,8 @@ from spegel_gossip.diagnostics.admin.shapes import (
     NamingShape,
 )
 from spegel_gossip.membership.gossip.driver import Gossip
-from spegel_gossip.routing.directory.messages import DownloadProgress, KeyResult
-from spegel_gossip.routing.lookup.views import Survey, digest_of
-
-_NO_ANSWER = KeyResult(is_young=False, has_same_view=False)
+from spegel_gossip.routing.directory.messages import DownloadProgress
+from spegel_gossip.routing.lookup.views import NO_ANSWER, Survey, digest_of, newest_answer
 
 
 class KeyReport:
@@ -24,8 +22,7 @@ class KeyReport:
         self._gossip = gossip
         answers = survey.answers.values()
 
-        named = (answer for answer in answers if answer.digest is not None)
-        newest = max(named, key=lambda answer: answer.observed_at_ms, default=_NO_ANSWER)
+        newest = newest_answer(answers)
         self.digest = digest_of(newest.digest)
         """The newest digest that is known for a tag."""
         self.observed_at = newest.observed_at_ms / 1000
@@ -48,7 +45,7 @@ class KeyReport:
         return self.survey.total != len(self.survey.holders) or self._omits_downloads
 
     def owners(self) -> list[ExplainedOwnerShape]:
-        answers = {name: self.survey.answers.get(name, _NO_ANSWER) for name in self.survey.owners}
+        answers = {name: self.survey.answers.get(name, NO_ANSWER) for name in self.survey.owners}
         return [
             {
                 "name": name,

@@ -2,7 +2,7 @@
 
 A pull begins with the request that resolves an image name, and ends when the store records the image. The
 requests in between name only a repository, so they count for every running pull from that repository. Once an
-image is stored, its manifests show exactly which downloads were its own. Until then, `own_downloads` has
+image is stored, its manifests show exactly which downloads were its own. Until then, `image_downloads` has
 those that are certain.
 """
 
@@ -94,6 +94,9 @@ class PullRecord:
     """Whether another pull from the repository was running, so that `downloads` may include that pull's."""
 
     downloads: dict[Digest, DownloadRecord] = field(default_factory=dict)
+    shared: dict[Digest, DownloadRecord] = field(default_factory=dict)
+    """The downloads that the pull also needed, but that count for another pull, which was stored first."""
+
     copied: Counter[str] = field(default_factory=Counter)
     """The bytes that the pull found in a warm image or a spare, by the peer that had sent them."""
 
@@ -101,6 +104,10 @@ class PullRecord:
     samples: int = 0
     is_registry_bound: bool = False
     """Whether the pull waited for a blob that no node had in full."""
+
+    @property
+    def certain_root(self) -> Digest | None:
+        return None if self.is_root_guessed else self.root
 
     @property
     def blobs(self) -> list[DownloadRecord]:
@@ -212,8 +219,8 @@ class Ledger:
 
         self.observing_since = self._listed_since = 0.0
         self._pulls: BoundedTable[Reference, PullRecord] = BoundedTable(MAX_PULL_RECORDS)
-        self._finished: BoundedTable[Digest, PullRecord] = BoundedTable(MAX_PULL_RECORDS)
-        """The latest pull that downloaded blobs or used a copy, by image digest."""
+        self._finished: BoundedTable[tuple[Digest, Reference], PullRecord] = BoundedTable(MAX_PULL_RECORDS)
+        """The latest pull that needed a download or used a copy, by the image's digest and name."""
 
         self._copies: BoundedTable[Digest, None] = BoundedTable(MAX_UNREQUESTED)
         """The images that arrived as a warm image or a spare, and have not been pulled since."""
@@ -290,10 +297,10 @@ class Ledger:
 
     def _may_need_manifests(self, pull: PullRecord) -> bool:
         """Return False once a pull has gone on to its own blobs, or has failed and lost its manifest."""
-        root = pull.downloads.get(pull.root) if pull.root and not pull.is_root_guessed else None
+        root = pull.downloads.get(pull.certain_root) if pull.certain_root else None
         if root is not None and root.is_stored and root.digest not in self._blobs:
             return False
-        return all(download.is_manifest for download in self.own_downloads(pull).values())
+        return all(download.is_manifest for download in self._own_downloads(pull).values())
 
     def _open(self, name: Reference, now: float) -> list[PullRecord]:
         """Return the pulls to which a request to the repository of `name` may belong, oldest first."""
@@ -421,12 +428,9 @@ class Ledger:
         self, pull: PullRecord, name: Reference, root: Digest, manifests: ImageManifests, now: float
     ) -> None:
         parts = _parts(root, manifests)
-        known = (pull.downloads.get(digest) or self.downloads.get(digest) for digest in parts)
-        pull.downloads = {
-            download.digest: download
-            for download in known
-            if download is not None and not download.is_claimed and download.updated_at >= pull.started_at
-        }
+        needed = self._downloads_during(pull, parts)
+        pull.downloads = {digest: one for digest, one in needed.items() if not one.is_claimed}
+        pull.shared = {digest: one for digest, one in needed.items() if one.is_claimed}
         pull.root = root
         pull.is_root_guessed = pull.has_overlapped = False
         pull.stored_at = now
@@ -436,23 +440,37 @@ class Ledger:
             if digest not in self._partials and (size := parts[digest]):
                 self.downloads.written(download, size, size, now, is_stored=True)
         if pull.downloads:
-            for other in self._pulls.values():
-                if other.stored_at is None:
-                    other.downloads = {key: one for key, one in other.downloads.items() if not one.is_claimed}
+            self._share(pull.downloads)
         if self.is_copy(root):
             self._use_copy(pull, {key: size for key, size in parts.items() if key not in manifests})
+        if pull.copied or any(not download.is_manifest for download in needed.values()):
+            self._forget_pulls_of_removed_images(now)
+            self._finished[root, pull.name] = pull
         if pull.blobs or pull.copied:
             layers = {layer.digest for manifest in manifests.values() for layer in manifest.layers}
-            self._forget_pulls_of_removed_images(now)
-            self._finished[root] = pull
             self._unsettled[pull] = name, len(layers & pull.downloads.keys())
             self._report_settled()
 
+    def _downloads_during(self, pull: PullRecord, digests: Iterable[Digest]) -> dict[Digest, DownloadRecord]:
+        """Return the downloads of some blobs that have run since a pull began, whichever pull asked."""
+        known = (
+            pull.downloads.get(one) or pull.shared.get(one) or self.downloads.get(one) for one in digests
+        )
+        return {one.digest: one for one in known if one is not None and one.updated_at >= pull.started_at}
+
+    def _share(self, claimed: Mapping[Digest, DownloadRecord]) -> None:
+        """Move a finished pull's downloads to `shared` in the unfinished pulls that may need them."""
+        for pull in self._pulls.values():
+            if pull.stored_at is None:
+                for digest in claimed.keys() & {*pull.downloads, *self._parts_of(pull)}:
+                    pull.downloads.pop(digest, None)
+                    pull.shared[digest] = claimed[digest]
+
     def _forget_pulls_of_removed_images(self, now: float) -> None:
         stored = set(self.images.values())
-        for root, pull in list(self._finished.items()):
-            if root not in stored and pull.stored_at is not None and now - pull.stored_at >= PULL_TTL:
-                del self._finished[root]
+        for (root, name), pull in list(self._finished.items()):
+            if root not in stored and not _is_recent(pull, now):
+                del self._finished[root, name]
 
     def _use_copy(self, pull: PullRecord, blobs: Mapping[Digest, int]) -> None:
         for digest, size in blobs.items():
@@ -472,9 +490,16 @@ class Ledger:
 
     def finished(self, root: Digest) -> PullRecord | None:
         """Return the latest finished pull that downloaded blobs of an image, or used a copy of it."""
-        return self._finished.get(root)
+        pulls = (pull for pull in reversed(self._finished.values()) if pull.root == root)
+        return next((pull for pull in pulls if pull.blobs or pull.copied), None)
 
-    def own_downloads(self, pull: PullRecord) -> dict[Digest, DownloadRecord]:
+    def image_downloads(self, pull: PullRecord) -> dict[Digest, DownloadRecord]:
+        """Return the downloads that a pull is known to need, including those that it shares with others."""
+        if pull.stored_at is not None:
+            return pull.downloads | pull.shared
+        return self._own_downloads(pull) | self._downloads_during(pull, self._parts_of(pull))
+
+    def _own_downloads(self, pull: PullRecord) -> dict[Digest, DownloadRecord]:
         """Return those of a pull's downloads that are known to belong to its image."""
         if not pull.has_overlapped:
             return pull.downloads
@@ -484,7 +509,7 @@ class Ledger:
     def _parts_of(self, pull: PullRecord) -> set[Digest]:
         """Return the blobs of a pull's image, as far as its root is certain and its manifests are read."""
         parts: set[Digest] = set()
-        unread = [] if pull.root is None or pull.is_root_guessed else [pull.root]
+        unread = [pull.certain_root] if pull.certain_root else []
         while unread:
             if (digest := unread.pop()) not in parts and (manifest := self._manifests.get(digest)):
                 unread += (part.digest for part in manifest.children)
@@ -492,7 +517,7 @@ class Ledger:
         return parts
 
     def recently_finished(self, now: float) -> list[PullRecord]:
-        return [pull for pull in self._finished.values() if now - pull.active_at < PULL_TTL]
+        return [pull for pull in self._finished.values() if _is_recent(pull, now)]
 
     def is_unfinished(self, pull: PullRecord) -> bool:
         """Return whether a pull is running or has failed. Pulling a present image changes nothing."""
@@ -528,19 +553,26 @@ class Ledger:
         offsets = {download.digest: download.offset for download in pull.pending}
         return sum(max(0, size - offsets.get(digest, 0)) for digest, size in sizes.items())
 
+    def knows_size(self, pull: PullRecord) -> bool:
+        """Return whether `remaining_bytes` includes the layers that the pull has not requested yet."""
+        return pull.stored_at is not None or any(self._begun_manifests(pull))
+
     def _sizes_of_missing_parts(self, pull: PullRecord) -> dict[Digest, int]:
         pending = {download.digest for download in pull.pending}
         sizes: dict[Digest, int] = {}
-        for digest in {*pull.downloads, pull.root}:
-            manifest = self._manifests.get(digest) if digest else None
-            # `ctr` also fetches the manifests of other platforms, but none of their layers.
-            if manifest is None or not any(layer.digest in pull.downloads for layer in manifest.layers):
-                continue
+        for manifest in self._begun_manifests(pull):
             for part in manifest.children:
                 is_unrequested = part.digest not in pull.downloads and part.digest not in self._blobs
                 if is_unrequested or part.digest in pending:
                     sizes[part.digest] = part.size
         return sizes
+
+    def _begun_manifests(self, pull: PullRecord) -> Iterator[Manifest]:
+        """`ctr` also fetches the manifests of other platforms, but none of their layers."""
+        for digest in {*pull.downloads, pull.root}:
+            manifest = self._manifests.get(digest) if digest else None
+            if manifest is not None and any(layer.digest in pull.downloads for layer in manifest.layers):
+                yield manifest
 
     def layers_after(self, digest: Digest) -> dict[Digest, int]:
         """Return the sizes of the missing layers that follow a requested one in its image.
@@ -565,6 +597,10 @@ def _parts(root: Digest, manifests: ImageManifests) -> dict[Digest, int]:
     return {root: 0} | {
         part.digest: part.size for manifest in manifests.values() for part in manifest.children
     }
+
+
+def _is_recent(pull: PullRecord, now: float) -> bool:
+    return pull.stored_at is not None and now - pull.stored_at < PULL_TTL
 
 
 def _is_same_repository(one: Reference, other: Reference) -> bool:

@@ -68,3 +68,8 @@ class Digest:
 
     def __str__(self) -> str:
         return f"{self.algorithm}:{self.hex}"
+
+
+def is_short_digest(text: str) -> bool:
+    """Return whether a text is the beginning of a digest, as tables print it. It may lack the algorithm."""
+    return re.fullmatch(r"(sha256:|sha512:)?[0-9a-f]{12,63}|[0-9a-f]{64}", text) is not None

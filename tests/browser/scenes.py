@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 import trio
+from msgspec.structs import replace
 
 from fakes.reporting_members import ReportingMembers, held_image
 from spegel_gossip.diagnostics.cluster.reports import (
@@ -28,6 +29,7 @@ from spegel_gossip.util.health import Health
 
 MB = 1_000_000
 LONG_NAME = "registry.example.com/a/rather/long/path/of/an/image:2026-12-18"
+DIGEST = f"sha256:{'5e' * 32}"
 HOSTILE_NAME = "<img src=x onerror=alert(1)>"
 """A name that another node might choose."""
 
@@ -56,6 +58,7 @@ FINISHED = PullProgress(
     60_000,
     4_000,
     4_200,
+    digest=f"sha256:{'0d' * 32}",
 )
 WARNINGS = tuple(
     ReportedFinding(
@@ -92,12 +95,12 @@ def member(number: int, state: str = "alive", **other: object) -> dict[str, Any]
 def pull(number: int, seconds: float) -> PullProgress:
     """Node 1 reads from the registry, node 3 is slow, node 5 is warm, and the others read from many peers."""
     if number == 5:
-        return PullProgress(LONG_NAME, "warm", 0, ())
+        return PullProgress(LONG_NAME, "warm", 0, (), digest=DIGEST)
     seconds = min(seconds + 20, 99)
     sources = [REGISTRY] if number == 1 else [f"node-{other}" for other in range(1, number)]
     rate = (MB // 4 if number == 3 else 2 * MB) // len(sources)
     links = tuple(SourceProgress(source, int(seconds * rate), rate, is_active=True) for source in sources)
-    return PullProgress(LONG_NAME, "pulling", 200 * MB, links, *[int(seconds * 1000)] * 3)
+    return PullProgress(LONG_NAME, "pulling", 200 * MB, links, *[int(seconds * 1000)] * 3, digest=DIGEST)
 
 
 async def start_members(scene: str, cluster: ReportingMembers) -> None:
@@ -120,11 +123,16 @@ async def start_members(scene: str, cluster: ReportingMembers) -> None:
         cluster.members[1].images, cluster.members[2].images = encode(images), encode(images[:-1])
 
 
-async def roll_out(cluster: ReportingMembers, findings: tuple[ReportedFinding, ...]) -> None:
+async def roll_out(cluster: ReportingMembers, scene: str) -> None:
     began_at = time.monotonic()
+    findings = WARNINGS if scene == "warned" else ()
+    finished = [
+        replace(FINISHED, image=f"registry.example/old:v{n + 1}")
+        for n in range(12 if scene == "thousand" else 1)
+    ]
     while True:
         for number, node in enumerate(cluster.members, start=1):
-            pulls = (pull(number, time.monotonic() - began_at), FINISHED)
+            pulls = (pull(number, time.monotonic() - began_at), *finished)
             traffic = NodeTraffic(node.name, 0, upstream=60 * MB, peers=420 * MB)
             node.status = encode(StatusReport(findings, traffic=(traffic,), pulls=pulls))
         await trio.sleep(0.5)
@@ -167,6 +175,13 @@ async def run(scene: str, port: int) -> None:
     async def take(name: str, _query: Mapping[str, str]) -> object:
         return snapshots(scene, began_at)[name]
 
+    holders: list[dict[str, str]] = []
+
+    async def find_holders(query: Mapping[str, str]) -> object:
+        """Each request finds another holder."""
+        holders.append({"name": f"node-{len(holders) + 1}", "zone": "", "kind": "complete"})
+        return {"key": query["key"], "owners": [], "holders": holders, "partial": False}
+
     with ExitStack() as stack:
         async with trio.open_nursery() as nursery:
             cluster = ReportingMembers(nursery, stack)
@@ -176,10 +191,14 @@ async def run(scene: str, port: int) -> None:
                 dead_seed.bind(("127.0.0.1", 0))
                 cluster.seeds = [Address(*dead_seed.getsockname())]
             if scene in {"busy", "thousand", "warned"}:
-                nursery.start_soon(roll_out, cluster, WARNINGS if scene == "warned" else ())
+                nursery.start_soon(roll_out, cluster, scene)
             view = cluster.view(min_copies=2 if scene == "thousand" else 1)
             routes = {name: partial(take, name) for name in snapshots(scene, began_at)}
-            routes |= {"cluster": view.page_overview, "cluster-images": view.page_images}
+            routes |= {
+                "cluster": view.page_overview,
+                "cluster-images": view.page_images,
+                "holders": find_holders,
+            }
             async with open_page_handler(health=lambda: Health(is_ready=True), snapshots=routes) as handler:
                 await HttpServer(listen("PORT", Address("127.0.0.1", port)), handler).run()
 

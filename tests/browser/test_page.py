@@ -6,11 +6,12 @@ import subprocess
 import sys
 import urllib.request
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
 
+from browser.relay import Relay
 from browser.rollouts import pull_rows
 from browser.scenes import HOSTILE_NAME, LONG_NAME
 from browser.webdriver import ENTER, TAB, Browser, chromium
@@ -83,6 +84,10 @@ class Stage:
             f"const box = document.getElementById({id_!r}); box.value = {text!r};"
             "box.dispatchEvent(new Event('input'))"
         )
+
+    def find_holders(self, key: str) -> None:
+        self.type("key", key)
+        self.browser.run("document.getElementById('lookup').requestSubmit()")
 
     def answers(self) -> bool:
         try:
@@ -179,7 +184,8 @@ def test_the_keyboards_focus_stays_on_a_roll_out_that_makes_progress(stage: Stag
 CHANGE_AROUND_THE_FOCUS = """
 const problem = (check, title) => ({check, title, level: "warn", summary: "seen", remedy: "r",
   link: "#" + check, about: [], nodes: ["a", "b", "c", "d", "e"]});
-const rollout = (image, state) => ({image, nodes: 1, done: 0, seconds: null, upstream: state.length, peers: 0,
+const rollout = (image, state) => ({image, digest: "", age_s: 0, nodes: 1, done: 0, seconds: null,
+  upstream: state.length, peers: 0,
   tree: [{name: "a", state, received: 1, total: 2, seconds: null, links: []}]});
 const draw = (findings, rollouts) => showCluster({rollouts, peers: 0, upstream: 0, registries_down: {},
   probe_age_s: null, health: {level: "warn", speed: {}, nodes: 5, failing: 0, unchecked: 0, findings}});
@@ -291,6 +297,71 @@ def test_a_node_that_is_killed_or_frozen_is_not_shown_as_ready(stage: Stage, end
     wait_until(lambda: stage.text("ready") == "ready", what="the page to resume", timeout=WAIT_TIMEOUT)
 
 
+def test_a_stream_that_opens_slowly_recovers_from_a_cut(stage: Stage) -> None:
+    stage.play("empty")
+    with closing(Relay(stage.port)) as relay:
+        stage.browser.open(f"http://127.0.0.1:{relay.port}/")
+        stage.wait_for("ready", "ready")
+        relay.streams_may_open.clear()
+
+        relay.cut()
+
+        stage.wait_for("away", "This node responds")
+        assert stage.text("ready") == "reconnecting"
+        relay.stream_delay = 1.5
+        relay.streams_may_open.set()
+        stage.wait_for("ready", "ready")
+        stage.wait_for("verdict", "healthy")
+
+
+SWITCH_TABS = """
+for (const value of [true, false]) {
+  Object.defineProperty(document, "hidden", {value, configurable: true});
+  document.dispatchEvent(new Event("visibilitychange"));
+}
+showSilence();
+"""
+
+
+def test_a_page_without_its_node_keeps_the_time_and_explains_errors(stage: Stage) -> None:
+    stage.show("empty")
+    stage.end()
+    stage.wait_for("away", "has not responded since")
+    banner = stage.text("away")
+
+    stage.browser.run(SWITCH_TABS)
+    stage.find_holders("nginx")
+
+    assert stage.text("away") == banner
+    stage.wait_for("found", "the node did not respond")
+
+
+def test_the_holders_are_dated_and_follow_the_cluster(stage: Stage) -> None:
+    stage.show("empty")
+
+    stage.find_holders("nginx")
+
+    stage.wait_for("found", "node-1")
+    assert stage.text("found-at").startswith("Checked at ")
+    stage.wait_for("found", "node-2")
+
+
+def test_a_closed_roll_out_stays_closed_and_every_roll_out_can_be_shown(stage: Stage) -> None:
+    stage.show("thousand")
+    stage.wait_for("rollouts", "% of 200.0 MB")
+    stage.browser.run("document.querySelector('#rollouts summary').click()")
+    assert stage.text("more-rollouts") == "Show 7 more roll-outs"
+
+    stage.browser.run("by('more-rollouts').click()")
+
+    stage.wait_for("rollouts", "old:v9")
+    opened = stage.browser.run(
+        "return [...document.querySelectorAll('#rollouts details')].map(one => one.open)"
+    )
+    assert opened == [False] * 13
+    assert stage.browser.run("return by('more-rollouts').hidden")
+
+
 def test_a_page_over_the_viewer_limit_resumes_when_another_closes(stage: Stage) -> None:
     stage.play("empty")
     with ExitStack() as others:
@@ -328,3 +399,5 @@ def test_filters_find_one_of_a_thousand_members_and_ten_thousand_images(stage: S
 
     assert stage.text("rows").startswith("node-999")
     stage.wait_for("images", "app-7777:v1")
+    stage.type("filter", "no such node")
+    assert stage.text("rows-more") == "No member matches the filter."

@@ -58,10 +58,9 @@ def page(lab):
 
 
 def wait_for(page, id_, text):
-    """The page's text is compared without the durations of roll-outs, which vary."""
-    wait_until(
-        lambda: text in re.sub(r"done in [\d.]+ s", "done", page.text(id_)), what=f"{text!r} in #{id_}"
-    )
+    """The page's text is compared without the durations and the ages of roll-outs, which vary."""
+    varying = r"(?<=done) in [\d.]+ s|sha256:.* ago\n"
+    wait_until(lambda: text in re.sub(varying, "", page.text(id_)), what=f"{text!r} in #{id_}")
 
 
 def size_of(image):

@@ -719,8 +719,11 @@ class PullShape(TypedDict):
     state: str
     """`arriving` (downloading), `stopped` (stalled), `unpacking`, `failed` or `whole` (complete).
 
-    `failed` means that the downloads have ended, and containerd has stopped unpacking.
+    `failed` means that the downloads have ended, and containerd has deleted the image's manifest.
     """
+
+    silent: NotRequired[bool]
+    """Whether containerd lists no snapshot of a pull that is `unpacking`, so that its outcome is unknown."""
 
     seconds: float
     """The download time: from the first request to the last byte, or until now if it is unfinished."""

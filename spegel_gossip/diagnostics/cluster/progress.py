@@ -14,44 +14,54 @@ MAX_REPORTED_PULLS: Final = 32
 
 
 def pull_progress(ledger: Ledger, filters: ContentFilter, now: float) -> tuple[PullProgress, ...]:
-    """Return the latest pull of each image. A running pull has only the bytes known to be its own."""
-
-    def is_shown(pull: PullRecord) -> bool:
-        # A build, or a pull into another containerd namespace, never writes to the store.
-        has_begun = bool(pull.sources or pull.copied) or ledger.is_writing(pull)
-        return has_begun and filters.allows_image(pull.name)
-
-    running = [replace(pull, downloads=ledger.own_downloads(pull)) for pull in ledger.unfinished(now)]
-    shown = [pull for pull in (*ledger.recently_finished(now), *running) if is_shown(pull)]
-    latest = {pull.name: pull for pull in shown[-MAX_REPORTED_PULLS:]}
+    """Return the latest pull of each name and digest, with the bytes that are known to be its image's."""
+    pulls = (*ledger.recently_finished(now), *ledger.unfinished(now))
+    shown = [pull for pull in pulls if filters.allows_image(pull.name) and _has_begun(ledger, pull, now)]
+    latest = {(pull.name, pull.certain_root): pull for pull in shown[-MAX_REPORTED_PULLS:]}
     return tuple(_progress(ledger, pull, now) for pull in latest.values())
 
 
 def warm_progress(copies: Iterable[Image], unix_now: float) -> tuple[PullProgress, ...]:
     """Return the images that are warm on this node, and that another node has recently pulled."""
-    recent = [str(one.name) for one in copies if one.is_warm and unix_now - one.updated_at < PULL_TTL]
-    return tuple(PullProgress(image, "warm", 0, ()) for image in recent[:MAX_REPORTED_PULLS])
+    recent = [one for one in copies if one.is_warm and unix_now - one.updated_at < PULL_TTL]
+    return tuple(
+        PullProgress(str(one.name), "warm", 0, (), digest=str(one.root.digest))
+        for one in recent[:MAX_REPORTED_PULLS]
+    )
 
 
-def _progress(ledger: Ledger, pull: PullRecord, now: float) -> PullProgress:
+def _has_begun(ledger: Ledger, pull: PullRecord, now: float) -> bool:
+    """A build, or a pull into another containerd namespace, never writes to the store."""
+    if pull.certain_root is None and pull.has_overlapped:
+        # Any of the repository's downloads may be this pull's. The first shows which store it writes to.
+        possible = replace(pull, downloads=pull.downloads | pull.shared)
+        first = next(iter(possible.downloads.values()), None)
+        return first is not None and first.is_begun and (bool(pull.blobs) or possible.is_active(now))
+    known = replace(pull, downloads=ledger.image_downloads(pull))
+    return bool(known.sources or known.copied) or ledger.is_writing(known)
+
+
+def _progress(ledger: Ledger, record: PullRecord, now: float) -> PullProgress:
+    pull = replace(record, downloads=ledger.image_downloads(record))
     links = tuple(_links(ledger, pull, now))
-    remaining = ledger.remaining_bytes(pull) + sum(download.unnamed for download in pull.blobs)
-    if not remaining:
+    unnamed = sum(download.unnamed for download in pull.blobs)
+    if pull.stored_at is not None and not unnamed:
         state = "done"
-    elif pull.is_active(now):
+    elif pull.is_active(now) or (not pull.downloads and record.is_active(now)):
         state = "pulling"
     else:
-        state = "stalled"
-    downloaded_at = now if remaining else pull.downloaded_at
+        state = "stalled" if pull.pending else "idle"
     return PullProgress(
         str(pull.name),
         state,
-        min(sum(link.received for link in links) + remaining, MAX_SIZE),
+        min(sum(link.received for link in links) + unnamed + ledger.remaining_bytes(pull), MAX_SIZE),
         links,
         age_ms=milliseconds(now - pull.started_at),
-        download_ms=milliseconds(downloaded_at - pull.started_at),
-        duration_ms=milliseconds((pull.stored_at or downloaded_at) - pull.started_at),
+        download_ms=milliseconds((now if pull.pending else pull.downloaded_at) - pull.started_at),
+        duration_ms=milliseconds((now if pull.stored_at is None else pull.stored_at) - pull.started_at),
         is_warm=pull.main_source is MainSource.WARM,
+        digest=str(pull.certain_root or ""),
+        is_size_known=ledger.knows_size(pull),
     )
 
 

@@ -1,4 +1,4 @@
-"""Groups the members' recent pulls by image, within a budget, for the status page's roll-outs."""
+"""Groups the members' recent pulls by name and digest, within a budget, for the status page's roll-outs."""
 
 import math
 from dataclasses import dataclass, field
@@ -13,6 +13,9 @@ MAX_BYTES: Final = 16 << 20
 _ENTRY_BYTES: Final = 100
 _IMAGE_BYTES: Final = 500
 """About what Python needs for a node's entry, and for an image's, apart from the encoded pulls."""
+
+type ImageKey = tuple[str, str]
+"""An image's name and digest. The digest is empty for the pulls whose nodes do not know it."""
 
 
 @dataclass(slots=True)
@@ -35,11 +38,11 @@ def _rank(pull: PullProgress) -> tuple[int, float]:
 
 class RecentPulls:
     def __init__(self) -> None:
-        self._images: dict[str, _Image] = {}
+        self._images: dict[ImageKey, _Image] = {}
         self._size = 0
         self._dropped: set[int] = set()
         self._pulled: set[int] = set()
-        """The hashes of the names of the images that some node has pulled, and not just warmed."""
+        """The hashes of the keys of the images that some node has pulled, and not just warmed."""
 
     @property
     def count(self) -> int:
@@ -56,38 +59,44 @@ class RecentPulls:
                 copies = pull, image.witnessed.get(name, pull)
                 image.witnessed[name] = max(copies, key=lambda one: (one.received, one.state == "done"))
         if self._size > MAX_BYTES:
-            for name in self._ranked()[:0:-1]:
+            for key in self._ranked()[:0:-1]:
                 if self._size > MAX_BYTES // 2:
-                    self._size -= self._images.pop(name).size
-                    self._dropped.add(hash(name))
+                    self._size -= self._images.pop(key).size
+                    self._dropped.add(hash(key))
 
-    def images(self) -> list[str]:
+    def images(self) -> list[ImageKey]:
         """Return the pulled images whose pulls were kept, those that need attention first."""
-        return [name for name in self._ranked() if hash(name) in self._pulled]
+        return [key for key in self._ranked() if hash(key) in self._pulled]
 
-    def of(self, name: str) -> dict[str, PullProgress]:
+    def of(self, key: ImageKey) -> dict[str, PullProgress]:
         """Return each node's pull of an image. A node's own report replaces a witness's."""
-        image = self._images[name]
+        image = self._images[key]
         own = {node: decode_untrusted(data, PullProgress, what="pull") for node, data in image.own.items()}
         return image.witnessed | own
 
+    def without_digest(self, name: str) -> set[str]:
+        """Return the nodes that pull a name without knowing its digest."""
+        image = self._images.get((name, ""), _Image())
+        return {*image.own, *image.witnessed}
+
     def _entry_for(self, pull: PullProgress, size: int) -> _Image | None:
+        key = pull.image, pull.digest
         if pull.state != "warm":
-            self._pulled.add(hash(pull.image))
-        if hash(pull.image) in self._dropped:
+            self._pulled.add(hash(key))
+        if hash(key) in self._dropped:
             return None
-        if pull.image not in self._images:
-            self._images[pull.image] = _Image()
+        if key not in self._images:
+            self._images[key] = _Image()
             self._size += _IMAGE_BYTES
-        image = self._images[pull.image]
+        image = self._images[key]
         image.size += size + _ENTRY_BYTES
         self._size += size + _ENTRY_BYTES
         return image
 
-    def _ranked(self) -> list[str]:
-        def rank(name: str) -> tuple[tuple[int, float], str]:
-            image = self._images[name]
+    def _ranked(self) -> list[ImageKey]:
+        def rank(key: ImageKey) -> tuple[tuple[int, float], ImageKey]:
+            image = self._images[key]
             orphans = (pull for node, pull in image.witnessed.items() if node not in image.own)
-            return min([image.rank, *map(_rank, orphans)]), name
+            return min([image.rank, *map(_rank, orphans)]), key
 
         return sorted(self._images, key=rank)

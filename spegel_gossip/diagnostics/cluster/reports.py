@@ -40,7 +40,7 @@ class SourceProgress(WireStruct, frozen=True):
 class PullProgress(WireStruct, frozen=True):
     image: str
     state: str
-    """`pulling`, `stalled` or `done`; or `warm` if the node has unpacked the image, but not pulled it."""
+    """One of the states in `shapes.TreeNodeShape`."""
 
     total: Unsigned
     """Bytes to download; blobs that the node already had do not count."""
@@ -56,6 +56,12 @@ class PullProgress(WireStruct, frozen=True):
 
     is_warm: bool = False
     """Whether most of the bytes in `links` arrived before the pull, for a warm image or a spare."""
+
+    digest: str = ""
+    """Empty if the node cannot tell yet which image the name means, or runs 0.19.0."""
+
+    is_size_known: bool = True
+    """If false, `total` is a lower bound, and `links` may lack downloads."""
 
     @property
     def received(self) -> int:

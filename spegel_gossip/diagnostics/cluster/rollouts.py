@@ -1,11 +1,14 @@
 """Builds the status page's table of one image's pulls: a row for each node, with its bytes by source."""
 
 from collections import Counter
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence, Set
 from statistics import median
 from typing import Final
 
+import trio
+
 from spegel_gossip.diagnostics.cluster.health import natural_order
+from spegel_gossip.diagnostics.cluster.recent_pulls import RecentPulls
 from spegel_gossip.diagnostics.cluster.reports import PullProgress
 from spegel_gossip.diagnostics.cluster.shapes import RolloutShape, TreeNodeShape
 from spegel_gossip.ledger.downloads import REGISTRY
@@ -19,6 +22,9 @@ MAX_SENDERS_SHOWN: Final = 8
 MAX_LINKS: Final = 16
 """Maximum number of sources listed per node, the largest first. The registry is always listed."""
 
+MAX_GAP_MS: Final = 1_000
+"""The longest pause between pulls that have one duration. Pods that start together begin this far apart."""
+
 SLOW_FACTOR: Final = 2.0
 SLOW_MARGIN_MS: Final = 5_000
 """A download is an outlier if it takes this many times as long as expected, and this much longer."""
@@ -30,8 +36,31 @@ MIN_REGISTRY_SHARE: Final = 0.02
 """The fraction of a node's bytes above which the registry sets its pace. A config blob alone does not."""
 
 
-def rollout(image: str, pulls: Mapping[str, PullProgress], *, live: Container[str]) -> RolloutShape:
-    """Describe the pulls of an image, which are keyed by node name. `live` has the live members' names."""
+class Rollouts:
+    """The roll-outs of one poll. Each is built when a viewer first asks for it."""
+
+    def __init__(self, pulls: RecentPulls, *, live: Container[str], silent: Set[str]) -> None:
+        """`live` has the live members' names, and `silent` those of the members that sent no report."""
+        self._pulls = pulls
+        self._live = live
+        self._silent = silent
+        self._unbuilt = pulls.images()[::-1]
+        self._built: list[RolloutShape] = []
+        self.count = pulls.count
+
+    async def first(self, count: int) -> list[RolloutShape]:
+        while self._unbuilt and len(self._built) < count:
+            name, _ = key = self._unbuilt.pop()
+            unknown = self._silent | self._pulls.without_digest(name)
+            self._built.append(rollout(*key, self._pulls.of(key), live=self._live, unknown=unknown))
+            await trio.lowlevel.checkpoint()
+        return self._built[:count]
+
+
+def rollout(
+    image: str, digest: str, pulls: Mapping[str, PullProgress], *, live: Container[str], unknown: Set[str]
+) -> RolloutShape:
+    """Describe the pulls of an image, which are keyed by node name. The `unknown` nodes may pull it too."""
     sent: Counter[str] = Counter()
     for pull in pulls.values():
         sent.update({link.source: link.received for link in pull.links})
@@ -45,6 +74,7 @@ def rollout(image: str, pulls: Mapping[str, PullProgress], *, live: Container[st
             "state": pull.state,
             "received": pull.received,
             "total": pull.total,
+            "total_known": pull.is_size_known,
             "sent": sent[name],
             "seconds": None if pull.duration_ms is None else pull.duration_ms / 1000,
             "warm": pull.is_warm,
@@ -80,12 +110,17 @@ def rollout(image: str, pulls: Mapping[str, PullProgress], *, live: Container[st
     if REGISTRY in sent:
         senders.insert(0, REGISTRY)
     states = Counter(pull.state for pull in pulls.values())
+    begun = [pull for pull in pulls.values() if pull.state != "warm"]
+    unmeasured = [pull for pull in begun if not (pull.is_size_known or pull.digest)]
     return {
         "image": image,
+        "digest": digest,
+        "age_s": min((pull.age_ms for pull in begun), default=0) / 1000,
+        "uncounted": len(unknown - pulls.keys()) + len(unmeasured),
         "nodes": len(pulls),
         "done": states["done"],
         "warm": states["warm"],
-        "seconds": _duration([pull for pull in pulls.values() if pull.state != "warm"]),
+        "seconds": _duration(begun),
         "upstream": sent[REGISTRY],
         "peers": sent.total() - sent[REGISTRY],
         "tree": [row(name) for name in senders + shown],
@@ -97,8 +132,12 @@ def _duration(pulls: Sequence[PullProgress]) -> float | None:
     """Use ages rather than times of day, because the nodes' clocks may differ."""
     if not pulls or any(pull.state != "done" or pull.duration_ms is None for pull in pulls):
         return None
-    last_end_age_ms = min(pull.age_ms - (pull.duration_ms or 0) for pull in pulls)
-    return (max(pull.age_ms for pull in pulls) - last_end_age_ms) / 1000
+    first_age_ms = end_age_ms = max(pull.age_ms for pull in pulls)
+    for pull in sorted(pulls, key=lambda pull: -pull.age_ms):
+        if pull.age_ms < end_age_ms - MAX_GAP_MS:
+            return None
+        end_age_ms = min(end_age_ms, pull.age_ms - (pull.duration_ms or 0))
+    return (first_age_ms - end_age_ms) / 1000
 
 
 def _outliers(pulls: Mapping[str, PullProgress]) -> set[str]:

@@ -182,12 +182,18 @@ class TreeNodeShape(TypedDict):
     """Empty for the registry."""
 
     state: str
-    """`source` (it only sent), `warm` (unpacked, but not pulled), `pulling`, `stalled` or `done`."""
+    """`source` (it only sent), `warm` (unpacked, but not pulled), `pulling`, `stalled`, `idle` or `done`.
+
+    `done` means that the image is stored. An `idle` pull downloads nothing, and is unpacking or has failed.
+    """
 
     received: int
     """Bytes that the node has downloaded so far, out of `total`."""
 
     total: int
+    total_known: bool
+    """If false, `total` and `received` are lower bounds."""
+
     sent: int
     """The bytes that the roll-out's nodes received from this one."""
 
@@ -207,9 +213,18 @@ class TreeNodeShape(TypedDict):
 
 
 class RolloutShape(TypedDict):
-    """The recent pulls of one image."""
+    """The recent pulls of one name and digest."""
 
     image: str
+    digest: str
+    """Empty for the nodes that cannot tell yet which digest they pull, or that run 0.19.0."""
+
+    age_s: float
+    """The time since the latest pull began."""
+
+    uncounted: int
+    """The number of nodes that the totals may lack, because they sent no report or know no digest yet."""
+
     nodes: int
     """Number of nodes that are pulling the image, have pulled it, or have unpacked it in advance."""
 
@@ -220,7 +235,10 @@ class RolloutShape(TypedDict):
     """The number of nodes that have unpacked the image, but not pulled it."""
 
     seconds: float | None
-    """The time from the start of the first pull to the end of the last, or null until all have ended."""
+    """The time from the start of the first pull to the end of the last.
+
+    Null until all pulls have ended, and if there was a pause between them.
+    """
 
     upstream: int
     """Bytes that the nodes downloaded from registries."""
@@ -258,7 +276,7 @@ class OverviewShape(TypedDict):
     """The time since a member last probed a registry, or null if none has. Only pulls cause probes."""
 
     rollouts: list[RolloutShape]
-    """The recent pulls in the cluster, grouped by image."""
+    """The recent pulls in the cluster, grouped by name and digest. `?rollouts=N` asks for more than six."""
 
     more: int
     """Number of images omitted from `rollouts`."""

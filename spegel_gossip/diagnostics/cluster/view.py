@@ -6,6 +6,7 @@ the verdict on speed. A poll that runs out of time returns what it has, and says
 """
 
 import heapq
+import re
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
@@ -14,6 +15,7 @@ from typing import Final
 import trio
 
 from spegel_gossip.config import NodeConfig
+from spegel_gossip.diagnostics.admin.server import ArgumentError
 from spegel_gossip.diagnostics.cluster.catalog import ClusterCatalog, select
 from spegel_gossip.diagnostics.cluster.collector import CHECKUP_PATH, IMAGES_PATH, STATUS_PATH, Collector
 from spegel_gossip.diagnostics.cluster.health import HealthSummary, SeedCheck
@@ -23,7 +25,7 @@ from spegel_gossip.diagnostics.cluster.reports import (
     decode_images_untrusted,
     decode_status_untrusted,
 )
-from spegel_gossip.diagnostics.cluster.rollouts import rollout
+from spegel_gossip.diagnostics.cluster.rollouts import Rollouts
 from spegel_gossip.diagnostics.cluster.shapes import CatalogShape, HealthShape, OverviewShape
 from spegel_gossip.diagnostics.cluster.shared_poll import BACKGROUND_TIMEOUT, SharedPoll
 from spegel_gossip.diagnostics.cluster.speed import ClusterPulls, export_time_ratios, speed
@@ -54,7 +56,7 @@ DEPARTURE_GRACE: Final = 120.0
 Kubernetes keeps the pod of a deleted Node for about a minute, and DNS caches its address for 30 s more.
 """
 
-MAX_ROLLOUTS_SHOWN: Final = 6
+DEFAULT_ROLLOUTS: Final = 6
 MAX_PAGE_IMAGES: Final = 25
 MAX_PATTERN_LENGTH: Final = 512
 ROWS_PER_TURN: Final = 256
@@ -106,8 +108,14 @@ class ClusterView:
             catalog = await self._listing.get()
         return select(catalog, query.get("pattern", ""), only_at_risk="at_risk" in query)
 
-    async def page_overview(self, _query: Mapping[str, str]) -> OverviewShape:
-        return await self._overview.get()
+    async def page_overview(self, query: Mapping[str, str]) -> OverviewShape:
+        """The query parameter `rollouts` says how many roll-outs to list."""
+        wanted = query.get("rollouts", str(DEFAULT_ROLLOUTS))
+        if not re.fullmatch(r"[0-9]{1,9}", wanted):
+            raise ArgumentError("rollouts must be a whole number, such as 20")
+        overview, rollouts = await self._overview.get()
+        shown = await rollouts.first(int(wanted))
+        return {**overview, "rollouts": shown, "more": rollouts.count - len(shown)}
 
     async def page_images(self, query: Mapping[str, str]) -> CatalogShape:
         """Return up to `MAX_PAGE_IMAGES` images for the status page, those with too few copies first."""
@@ -118,6 +126,15 @@ class ClusterView:
             key=lambda image: (image["copies"] >= image["wanted"], not image["risk"]),
         )
         return catalog
+
+    async def full_digest(self, short: str) -> str:
+        """Return the digest of the image that a table prints as `short`."""
+        digests = {image["digest"] for image in (await self._catalog.get())["images"]}
+        found = [one for one in digests if one.startswith(short) or one.partition(":")[2].startswith(short)]
+        if len(found) != 1:
+            subject = "several images have" if found else "no listed image has"
+            raise ArgumentError(f"{subject} a digest that begins with {short}: give the whole digest")
+        return found[0]
 
     def other_members(self) -> list[Peer]:
         return [Peer.of(detail) for detail in self._live() if detail.member.name != self._config.node_name]
@@ -191,10 +208,12 @@ class ClusterView:
         await self._collector.collect(peers, STATUS_PATH, accept, deadline=deadline)
         return pulls
 
-    async def _poll_overview(self, deadline: float) -> OverviewShape:
+    async def _poll_overview(self, deadline: float) -> tuple[OverviewShape, Rollouts]:
         pulls, down, probe_ages = RecentPulls(), Counter[str](), []
+        silent = {detail.member.name for detail in self._live()}
 
         def on_report(node: str, report: StatusReport) -> None:
+            silent.discard(node)
             pulls.add(node, report)
             down.update(report.registries_down)
             if report.probe_age_ms is not None:
@@ -202,12 +221,8 @@ class ClusterView:
 
         health, traffic = await self._poll_status(STATUS_PATH, deadline, self._seed_check.get, on_report)
         zones = {detail.member.name: detail.member.record.zone for detail in self._live()}
-        rollouts = []
-        for image in pulls.images()[:MAX_ROLLOUTS_SHOWN]:
-            await trio.lowlevel.checkpoint()
-            rollouts.append(rollout(image, pulls.of(image), live=zones))
         upstream, peers, cross_zone = traffic.totals()
-        return {
+        overview: OverviewShape = {
             "health": health,
             "upstream": upstream,
             "peers": peers,
@@ -215,9 +230,10 @@ class ClusterView:
             "zoneless": sum(not zone for zone in zones.values()),
             "registries_down": dict(sorted(down.items())),
             "probe_age_s": min(probe_ages, default=None),
-            "rollouts": rollouts,
-            "more": pulls.count - len(rollouts),
+            "rollouts": [],
+            "more": pulls.count,
         }
+        return overview, Rollouts(pulls, live=zones, silent=silent)
 
     async def _poll_images(self, deadline: float, node: str | None = None) -> CatalogShape:
         peers = [Peer.of(detail) for detail in self._live() if node in {None, detail.member.name}]

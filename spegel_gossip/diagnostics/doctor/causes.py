@@ -344,7 +344,7 @@ CAUSES: Final = (
     CauseRule("slow-unpacking", "unpacking is slow", "{remedies}", basis=Basis.PACE),
     CauseRule(
         "unpack-failed",
-        "containerd is not unpacking the image any more, so the pull has probably failed or was cancelled",
+        "containerd has deleted the image's manifest, so the pull has failed or was cancelled",
         "see `kubectl describe pod` or containerd's log for the error",
         basis=Basis.PACE,
     ),

@@ -224,7 +224,8 @@ def _last_pull(explained: ExplainShape, pull: PullShape, check_registry: CheckRe
         return warning(cause, f"{cause.reason}: {summary}")
     if pull["unpacking"] >= (seconds if is_slow else SLOW_SECONDS):
         cause = image_cause("slow-unpacking", remedies=_unpacking_remedy(explained))
-        return warning(cause, f"{cause.reason}: {summary}", age=age)
+        doubt = ", unless the pull has ended" if pull.get("silent") else ""
+        return warning(cause, f"{cause.reason}{doubt}: {summary}", age=age)
     if any("trouble" in holder for holder in _complete_holders(explained)):
         is_slow = False  # the unreachable holder is the cause, and has its own finding
     is_incomplete = state in {"arriving", "stopped"}
@@ -300,7 +301,12 @@ def _describe(explained: ExplainShape, pull: PullShape) -> str:
     sources = {"the registry": upstream, format_names(pull["senders"]) or "peers": pull["peers"]}
     received = " and ".join(f"{_format_size(size)} from {name}" for name, size in sources.items() if size)
     seconds, unpacking = pull["seconds"], pull["unpacking"]
-    if pull["state"] == "unpacking":
+    if pull.get("silent"):
+        state = (
+            f"{image} was downloaded in {seconds:.1f} s, and {unpacking:.0f} s later containerd shows "
+            "neither progress nor an error"
+        )
+    elif pull["state"] == "unpacking":
         state = f"{image} was downloaded in {seconds:.1f} s and has been unpacking for {unpacking:.0f} s"
     elif pull["state"] == "failed":
         state = f"{image} was downloading for {seconds:.1f} s"

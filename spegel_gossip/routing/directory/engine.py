@@ -26,6 +26,7 @@ from spegel_gossip.routing.directory.messages import (
     LookupResponse,
     Outgoing,
     Receipt,
+    Record,
     RecordKind,
     Resync,
     decode_note_untrusted,
@@ -171,7 +172,10 @@ class Directory:
 
     def has_advertised(self, key: PackedKey) -> bool:
         """Return whether this node advertises that it has the blob or tag `key`."""
-        return self._advertisement.held_record(key) is not None
+        return self.advertised(key) is not None
+
+    def advertised(self, key: PackedKey) -> Record | None:
+        return self._advertisement.held_record(key)
 
     def counts(self) -> EngineCounts:
         sent = self._advertisement

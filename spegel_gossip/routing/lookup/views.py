@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
+from typing import Final
 
 import trio
 
@@ -13,6 +14,8 @@ from spegel_gossip.routing.directory.hedged_lookup import LookupOutcome
 from spegel_gossip.routing.directory.messages import KeyResult, LookupPurpose
 from spegel_gossip.routing.lookup.queries import DirectoryClient
 
+NO_ANSWER: Final = KeyResult(is_young=False, has_same_view=False)
+
 
 @dataclass(frozen=True, slots=True)
 class Survey:
@@ -23,7 +26,7 @@ class Survey:
     """The response of each owner that sent one, in the order of `owners`."""
 
     holders: list[str]
-    """The sorted names of the nodes with a complete copy, including this node."""
+    """The sorted names of the nodes with a complete copy, this node too. A tag means its newest image."""
 
     total: int | None
     """The number of such nodes, which exceeds `holders` if the owners sent samples. None if it is unknown."""
@@ -54,13 +57,22 @@ async def survey(key: Key, directory: Directory, directory_client: DirectoryClie
         for owner in owners:
             nursery.start_soon(query, owner)
     answers = {owner: results[owner] for owner in owners if owner in results}
-    holders = {directory.name_of(hashed) for answer in answers.values() for hashed in answer.holders}
+    digest = newest_answer(answers.values()).digest
+    current = [answer for answer in answers.values() if answer.digest == digest]
+    holders = {directory.name_of(hashed) for answer in current for hashed in answer.holders}
     others = sorted(filter(None, holders - {directory.name}))
-    own = [directory.name] if directory.has_advertised(packed) else []  # owners omit the requester
-    total = _count_holders(answers.values(), listed=len(others))
+    record = directory.advertised(packed)  # owners omit the requester
+    own = [directory.name] if record is not None and digest in {None, record.digest} else []
+    total = _count_holders(current, listed=len(others))
     if total is not None:
         total += len(own)
     return Survey(owners, answers, sorted(others + own), total, directory.name_of)
+
+
+def newest_answer(answers: Iterable[KeyResult]) -> KeyResult:
+    """Return the response with a tag's newest digest, or `NO_ANSWER` if no response has a digest."""
+    named = (answer for answer in answers if answer.digest is not None)
+    return max(named, key=lambda answer: answer.observed_at_ms, default=NO_ANSWER)
 
 
 def _count_holders(answers: Collection[KeyResult], *, listed: int) -> int | None:

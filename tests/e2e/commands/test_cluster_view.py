@@ -49,6 +49,28 @@ def test_a_roll_out_is_named_while_it_runs_and_its_copies_are_listed(running_lab
     assert observer.cli("holders", reference).count("16.8 MB") == 2
 
 
+def test_a_roll_out_and_a_holder_belong_to_a_digest(running_lab: Lab) -> None:
+    a, b, c = running_lab.nodes
+    old, new = images.image(3505), images.image(3506)
+    reference = running_lab.registry.push(old, "view/moved", "latest")
+    for node in running_lab.nodes:
+        node.containerd.fetch(reference)
+        a.wait_holders(reference, node.name)
+    running_lab.registry.push(new, "view/moved", "latest")
+
+    c.containerd.fetch(reference)
+
+    def shown():
+        rollouts = (one for one in a.admin("/cluster")["rollouts"] if one["image"] == reference)
+        return [(one["digest"], one["done"], one["nodes"]) for one in rollouts]
+
+    wait_until(lambda: shown() == [(new.root.digest, 1, 1), (old.root.digest, 3, 3)], what="two roll-outs")
+    wait_until(lambda: a.holders(reference) == b.holders(reference) == ["c"], what="only c to hold the tag")
+    short = new.root.digest.removeprefix("sha256:")[:12]
+    assert a.holders(f"sha256:{short}") == ["c"]
+    assert a.cli_json("holders", short)["key"] == new.root.digest
+
+
 @pytest.mark.matrix
 def test_only_a_node_behind_a_slow_link_is_marked(running_lab: Lab) -> None:
     a, _, c = running_lab.nodes

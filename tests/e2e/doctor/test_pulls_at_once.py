@@ -1,5 +1,6 @@
 """The roll-outs of a real containerd that pulls several tags of one repository at once."""
 
+import random
 import threading
 from contextlib import ExitStack, closing
 
@@ -24,9 +25,15 @@ def node(shared_lab):
     return shared_lab.nodes[0]
 
 
+def rows_shown(node, repository):
+    rollouts = (
+        one for one in node.admin("/cluster", rollouts="99")["rollouts"] if repository in one["image"]
+    )
+    return {one["image"]: one["tree"][-1] for one in rollouts}
+
+
 def sizes_shown(node, repository):
-    rollouts = (one for one in node.admin("/cluster")["rollouts"] if repository in one["image"])
-    return {one["image"]: one["tree"][-1]["total"] for one in rollouts}
+    return {name: row["total"] for name, row in rows_shown(node, repository).items() if row["total_known"]}
 
 
 @pytest.mark.parametrize("is_staggered", [False, True], ids=["at once", "one after another"])
@@ -58,3 +65,51 @@ def test_each_roll_out_has_the_name_and_the_size_of_its_own_image(shared_lab, no
         assert all(kubelet.outcome_of(pull).image_id for pull in pulls)
 
     wait_until(lambda: sizes_shown(node, repository) == sizes, what="the three finished roll-outs")
+
+
+@pytest.mark.parametrize("is_staggered", [False, True], ids=["at once", "one after another"])
+@pytest.mark.parametrize("common", ["digest", "base"])
+def test_tags_with_common_layers_each_appear_and_are_done_when_stored(shared_lab, node, common, is_staggered):
+    repository = f"team/{common}-{is_staggered:d}"
+    rng = random.Random(repository)
+    base = images.layer(rng, 2 * MIB)
+    pair = [images.image_of([base, images.layer(rng, MIB)], repository, "amd64") for _ in range(2)]
+    tags = {"v1": pair[0], "v2": pair[common == "base"]}
+    sizes = {
+        shared_lab.registry.push(image, repository, tag): sum(blob.size for blob in image.blobs)
+        for tag, image in tags.items()
+    }
+    resumed, resolved = threading.Event(), set()
+
+    def stall(request):
+        if (last := request.path.rpartition("/")[2]) in tags:
+            resolved.add(last)
+        elif last == base[0].digest:
+            resumed.wait()
+
+    with closing(Front(shared_lab.registry)) as front, front.intercepting(stall), ExitStack() as stack:
+        stack.callback(resumed.set)
+        pulls = []
+        for name in sizes:
+            if is_staggered and pulls:
+                wait_until(lambda: sizes_shown(node, repository), what="the first pull to wait for the base")
+            pulls.append(stack.enter_context(kubelet.pulling(node, name)))
+        wait_until(lambda: resolved == tags.keys(), what="both tags to be resolved")
+        # A second name of one digest requests nothing, so it may look like a name that does not exist.
+        least = len(tags) if common == "base" else 1
+        wait_until(lambda: len(rows_shown(node, repository)) >= least, what="the running roll-outs")
+        assert {row["state"] for row in rows_shown(node, repository).values()} == {"pulling"}
+        resumed.set()
+        assert all(kubelet.outcome_of(pull).image_id for pull in pulls)
+
+    def done():
+        rows = rows_shown(node, repository)
+        return {name: row["total"] for name, row in rows.items() if row["state"] == "done"}
+
+    wait_until(lambda: done().keys() == sizes.keys(), what="both roll-outs to be done", logs=[node.log])
+    if common == "digest" and is_staggered:
+        # The blobs that were stored before the second pull began do not count for it.
+        first, second = sizes
+        assert base[0].size <= done()[second] <= done()[first] == sizes[first]
+    else:
+        assert done() == sizes

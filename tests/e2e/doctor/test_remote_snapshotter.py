@@ -1,4 +1,4 @@
-"""A pull into a snapshotter such as SOCI, which does its work before containerd lists the snapshot."""
+"""A pull into a snapshotter that does its work before containerd lists the snapshot."""
 
 import threading
 from contextlib import closing
@@ -54,8 +54,8 @@ def test_the_pull_is_running_until_the_snapshotter_fails(shared_lab, snapshotter
         wait_until(began.is_set, what="the snapshotter to get a layer", logs=[node.containerd.log])
         wait_until(lambda: state() in {"unpacking", "failed"}, what="the config to be stored")
 
-        assert state() == "unpacking"
-        assert "probably failed" not in str(node.cli_json("doctor", name))
+        assert (state(), node.pull_record(name)["silent"]) == ("unpacking", True)
+        assert "unpack-failed" not in str(node.cli_json("doctor", name))
         ends.set()
         assert kubelet.outcome_of(pulling).error
 

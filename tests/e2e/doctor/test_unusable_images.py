@@ -60,6 +60,7 @@ def other_pulls(node):
 def test_a_pull_that_has_failed_in_unpacking_is_not_running(shared_lab, node, image):
     name = push(shared_lab, image())
     assert kubelet.pull(node, name).error
+    node.containerd.collect_garbage()
 
     node.wait_pull(name, "failed")
 

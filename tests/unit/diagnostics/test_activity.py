@@ -33,7 +33,7 @@ async def test_a_truncated_holder_list_makes_the_node_count_a_lower_bound(
     store = SimpleNamespace(tags=lambda: {NAME: IMAGE}, blobs=empty.blobs, open=empty.open)
     config = SimpleNamespace(node_name="node-0")
     parts = SimpleNamespace(store=store, lookup=SimpleNamespace(survey=survey), config=config)
-    snapshots = Snapshots(parts, None, started_at=0.0)
+    snapshots = Snapshots(parts, None, started_at=0.0, full_digest=None)
 
     [image] = (await snapshots.images({}))["images"]
 
@@ -55,7 +55,7 @@ async def test_an_image_size_recovers_from_a_failed_read(autojump_clock) -> None
     store = SimpleNamespace(tags=lambda: {NAME: tag}, blobs=memory.blobs, open=fail)
     config = SimpleNamespace(node_name="node-0")
     parts = SimpleNamespace(store=store, lookup=SimpleNamespace(survey=survey), config=config)
-    snapshots = Snapshots(parts, None, started_at=0.0)
+    snapshots = Snapshots(parts, None, started_at=0.0, full_digest=None)
     assert (await snapshots.images({}))["images"][0]["size"] == 0
 
     store.open = memory.open

@@ -26,9 +26,6 @@ from spegel_gossip.util.findings import Check, Finding
 TESTED_SNAPSHOTTERS: Final = ("overlayfs", "native")
 """Other snapshotters depend on labels and differs that containerd's API does not reveal."""
 
-LOCAL_SNAPSHOTTERS: Final = {"overlayfs", "native", "aufs", "blockfile", "btrfs", "devmapper", "erofs", "zfs"}
-"""containerd's own. Another one, such as SOCI, may fetch a whole layer before its snapshot is listed."""
-
 WITH_SYNC_FS: Final = (1, 7, 14)
 """The first release of containerd that flushes a layer to disk on request."""
 

@@ -1,6 +1,7 @@
 """What a node reports about its images and pulls."""
 
 import itertools
+import random
 from types import SimpleNamespace
 
 import pytest
@@ -115,7 +116,9 @@ async def test_a_pull_has_a_name_and_a_rate_per_source(autojump_clock, suffix):
         SourceProgress("b", 5000, 1000, is_active=True),
     )
     total = sum(blob.size for blob in IMAGE.blobs)
-    assert progress(runtime) == (PullProgress(APP + suffix, "pulling", total, links, 5000, 5000, 5000),)
+    assert progress(runtime) == (
+        PullProgress(APP + suffix, "pulling", total, links, 5000, 5000, 5000, digest=IMAGE.root.digest),
+    )
     assert progress(runtime, ContentFilter.make(["app"])) == ()
 
     # containerd skips the layers that it has already unpacked.
@@ -131,7 +134,7 @@ SIZES = {f"{APP}:{tag}": sum(blob.size for blob in image.blobs) for tag, image i
 
 
 def sizes(runtime):
-    return {pull.image: pull.total for pull in progress(runtime)}
+    return {pull.image: pull.total for pull in progress(runtime) if pull.is_size_known}
 
 
 @pytest.mark.parametrize("is_present", [False, True], ids=["new tags", "moved tags"])
@@ -166,6 +169,73 @@ async def test_overlapping_pulls_of_one_repository_each_have_their_own_bytes():
     assert sizes(runtime) == SIZES
 
 
+def states(runtime):
+    return {pull.image.rpartition(":")[2]: pull.state for pull in progress(runtime)}
+
+
+async def test_a_pull_is_done_only_when_its_image_is_stored(autojump_clock):
+    runtime = Runtime()
+    await runtime.begin("v1", IMAGE)
+    await runtime.download(IMAGE.blobs[0])
+    assert (states(runtime), sizes(runtime)) == ({"v1": "pulling"}, {})
+
+    await runtime.download(*IMAGE.blobs[1:])
+    assert states(runtime) == {"v1": "pulling"}
+    await trio.sleep(STALL_TIMEOUT + 1)
+    assert states(runtime) == {"v1": "idle"}
+    await runtime.record(":v1", IMAGE)
+    assert states(runtime) == {"v1": "done"}
+
+
+async def test_each_digest_of_a_tag_is_reported():
+    runtime, newer = Runtime(), images.image(2)
+    for image in (IMAGE, newer):
+        await runtime.pull("latest", image)
+
+    assert [pull.digest for pull in progress(runtime)] == [IMAGE.root.digest, newer.root.digest]
+
+
+async def test_two_tags_of_one_digest_both_appear_and_their_bytes_count_once():
+    runtime, size = Runtime(), sum(blob.size for blob in IMAGE.blobs)
+    runtime.request("HEAD", "manifests/v1")
+    await runtime.begin("v2", IMAGE)
+    await runtime.download(*IMAGE.blobs)
+    assert states(runtime) == {"v1": "pulling", "v2": "pulling"}
+
+    await runtime.record(":v1", IMAGE)
+    assert states(runtime) == {"v1": "done", "v2": "pulling"}
+    await runtime.record(":v2", IMAGE)
+    assert sizes(runtime) == {f"{APP}:v1": size, f"{APP}:v2": size}
+    assert runtime.ledger.downloads.totals.total() == size + IMAGE.root.size
+    assert runtime.ledger.finished(Digest.parse(IMAGE.root.digest)).name.tag == "v1"
+
+
+@pytest.mark.parametrize("is_discarded", [False, True])
+async def test_a_pull_keeps_its_size_when_another_with_the_same_base_ends(autojump_clock, is_discarded):
+    runtime, rng = Runtime(), random.Random(1)
+    base = images.layer(rng, 100_000)
+    first, second = (images.image_of([base, images.layer(rng, 20_000)], tag, "amd64") for tag in ("v1", "v2"))
+    whole = sum(blob.size for blob in second.blobs)
+    await runtime.begin("v1", first)
+    await runtime.download(first.blobs[0])
+    runtime.open(base[0])
+    await trio.sleep(1)
+    await runtime.begin("v2", second)
+    await runtime.download(second.blobs[0])
+    await runtime.add(base[0])
+    await runtime.download(first.blobs[2])
+    assert sizes(runtime)[f"{APP}:v2"] == whole
+
+    await runtime.record(":v1", first)
+    if is_discarded:
+        runtime.store.remove_blob(Digest.parse(base[0].digest))
+        await runtime.feed.on_content(BlobRemoved(Digest.parse(base[0].digest)))
+    assert sizes(runtime)[f"{APP}:v2"] == whole
+    await runtime.download(second.blobs[2])
+    await runtime.record(":v2", second)
+    assert (states(runtime)["v2"], sizes(runtime)[f"{APP}:v2"]) == ("done", whole)
+
+
 async def test_pulls_that_have_just_failed_do_not_hide_the_next_one():
     runtime = Runtime()
     for tag, image in TAGS.items():
@@ -186,7 +256,7 @@ async def test_a_stalled_pull_that_resumes_gives_no_bytes_to_a_later_name(autoju
 
     await runtime.download(IMAGE.blobs[1])
 
-    assert list(sizes(runtime)) == [f"{APP}:v1"]
+    assert [pull.image for pull in progress(runtime) if pull.total] == [f"{APP}:v1"]
 
 
 async def test_a_pull_into_another_directory_gets_no_roll_out():
@@ -201,6 +271,7 @@ async def test_a_pull_into_another_directory_gets_no_roll_out():
     await runtime.download(*IMAGE.blobs[:2])
 
     assert sizes(runtime) == {f"{APP}:v1": sum(blob.size for blob in IMAGE.blobs)}
+    assert list(states(runtime)) == ["v1"]
 
 
 async def test_a_download_that_never_reaches_the_store_is_not_reported():
@@ -239,7 +310,9 @@ async def test_a_pull_that_finds_its_image_warm_reports_who_sent_it(autojump_clo
 
 def test_only_recently_pulled_warm_images_belong_to_a_roll_out():
     copies = [
-        SimpleNamespace(name=name, is_warm=name != "spare", updated_at=0.0 if name == "old" else PULL_TTL)
+        SimpleNamespace(
+            name=name, root=IMAGE.root, is_warm=name != "spare", updated_at=0.0 if name == "old" else PULL_TTL
+        )
         for name in ("old", "spare", "new")
     ]
 

@@ -171,6 +171,10 @@ async def test_conflicting_digests_are_shown_newest_first(nodes: Nodes) -> None:
         (str(OLD), "a"),
     ]
     assert report.digest == NEW
+    for node in (a, b, c):
+        await until_named(node, NEW)
+        survey = await node.lookup.survey(TAG)
+        assert (survey.holders, survey.total) == (["b"], 1)
 
 
 async def test_observations_and_purges_survive_a_restart(nodes: Nodes, tmp_path: Path) -> None:

@@ -12,6 +12,6 @@ def test_beyond_the_budget_the_images_that_are_shown_last_are_only_counted(monke
     for node in range(100):
         pulls.add(f"n{node}", report)
 
-    assert (pulls.count, pulls.images()[:2]) == (31, ["running", "app:0"])
+    assert (pulls.count, pulls.images()[:2]) == (31, [("running", ""), ("app:0", "")])
     assert len(pulls.images()) < 5
     assert all(len(pulls.of(image)) == 100 for image in pulls.images())

@@ -11,7 +11,16 @@ from spegel_gossip.interfaces.messages import encode
 
 LINK = reports.SourceProgress(source="b", received=4, rate=5, is_active=True)
 PULL = reports.PullProgress(
-    image="app", state="done", total=3, links=(LINK,), age_ms=10, download_ms=11, duration_ms=12, is_warm=True
+    image="app",
+    state="done",
+    total=3,
+    links=(LINK,),
+    age_ms=10,
+    download_ms=11,
+    duration_ms=12,
+    is_warm=True,
+    digest="d",
+    is_size_known=False,
 )
 STATUS = reports.StatusReport(
     findings=(
@@ -48,7 +57,7 @@ IMAGES = [
 
 
 def wire_forms(*extra):
-    pull = ["app", "done", 3, [["b", 4, 5, True, *extra]], 10, 11, 12, True, *extra]
+    pull = ["app", "done", 3, [["b", 4, 5, True, *extra]], 10, 11, 12, True, "d", False, *extra]
     status = [
         [["clock", "warn", "c", "s", "r", ["x"], *extra]],
         1,

@@ -1,7 +1,9 @@
 import pytest
+from msgspec.structs import replace
 
-from spegel_gossip.diagnostics.cluster.reports import PullProgress, SourceProgress
-from spegel_gossip.diagnostics.cluster.rollouts import MAX_LINKS, MAX_ROWS, rollout
+from spegel_gossip.diagnostics.cluster.recent_pulls import RecentPulls
+from spegel_gossip.diagnostics.cluster.reports import PullProgress, SourceProgress, StatusReport
+from spegel_gossip.diagnostics.cluster.rollouts import MAX_LINKS, MAX_ROWS, Rollouts, rollout
 from spegel_gossip.ledger.downloads import REGISTRY
 
 
@@ -16,7 +18,7 @@ def pull(seconds=10.0, *, began=1000, state="done", **sources):
 
 
 def build(**pulls):
-    return rollout("app", pulls, live=pulls)
+    return rollout("app", "", pulls, live=pulls, unknown=set())
 
 
 def slow(shape):
@@ -49,6 +51,30 @@ def test_a_finished_roll_out_lasts_from_the_first_start_to_the_last_end():
     )
 
     assert shape["seconds"] == 35
+
+
+def test_pulls_with_a_pause_between_them_have_no_common_duration():
+    assert build(a=pull(4, began=300), b=pull(4, began=20))["seconds"] is None
+
+
+async def rollouts_of(*, silent=frozenset(), **reports):
+    pulls = RecentPulls()
+    for node, own in reports.items():
+        pulls.add(node, StatusReport(pulls=tuple(own)))
+    shapes = await Rollouts(pulls, live=reports, silent=silent).first(9)
+    return [(one["digest"], one["done"], one["nodes"], one["uncounted"]) for one in shapes]
+
+
+async def test_a_tag_that_has_moved_has_a_roll_out_for_each_digest():
+    old, new = replace(pull(), digest="old"), replace(pull(began=20), digest="new")
+
+    assert await rollouts_of(a=[old, new], b=[old], c=[old]) == [("new", 1, 1, 0), ("old", 3, 3, 0)]
+
+
+async def test_totals_say_how_many_nodes_they_may_lack():
+    known, unknown = replace(pull(), digest="d"), PullProgress("app", "pulling", 0, (), is_size_known=False)
+
+    assert await rollouts_of(a=[known], b=[unknown], silent={"c"}) == [("", 0, 1, 2), ("d", 1, 1, 2)]
 
 
 @pytest.mark.parametrize(
