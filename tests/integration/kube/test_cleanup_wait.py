@@ -71,7 +71,7 @@ def pod(node, address=None, *, is_started=True):
 
 def test_a_node_that_is_down_is_named_at_once_with_its_command(capsys, monkeypatch):
     pods = [pod("up", "127.0.0.1"), pod("down", is_started=False)]
-    monkeypatch.setattr("spegel_gossip.kube.cleanup_pods.list_cleanup_pods", lambda *_: pods)
+    monkeypatch.setattr(cleanup_wait, "list_cleanup_pods", lambda *_: pods)
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
         nodes = f"--nodes=127.0.0.1:{listener.getsockname()[1]}"
