@@ -9,6 +9,9 @@ the node's own containerd does not count, because a slow disk is just as slow wi
 A slow node bases its deadline on its own best rate only if it has tried a registry, and was slow there too.
 If the registry's rate is known, at least two sources must also have far more of a layer than the node has
 been able to receive. With only one such source, the slow link could be the source's.
+
+The comments in `rates` and `complaint` give the case that fails without each branch. A name in backticks is a
+scenario in tests/simulation/long_pulls.py, and most other cases are in tests/unit/swarm/test_estimate.py.
 """
 
 import math
@@ -133,17 +136,26 @@ class Estimate:
         rates of `History.possible`. A pause, or a lease holder's pace, does not show that peers are slow.
         """
         fetches = self._workload.fetches
+        # Optimistic rates would send the readers of a healthy lease holder to the registry
+        # (`herd_follows_the_winner_beside_a_complete_copy`).
         has_holders = fetches and all(fetch.is_fed_by_holders for fetch in fetches)
+        # They would also turn one pause into a copy (`fast_holder_pauses_beside_a_slow_registry`).
         is_steady = has_holders and self.schedule.steady_for >= LAP_SECONDS
+        # Without them, one low measurement excuses a slow holder (`slow_holder_after_a_slow_spell`).
         estimate = self._history.possible if is_steady else self._history.expected
         total, per_blob, latency = estimate(self._registry, now)
+        # After a lost trial at an unmeasured registry, a pull would follow peers that slow to a trickle.
         if total == math.inf and self.ceiling:
             total = per_blob = self.ceiling
-        # A slow node's measurement must not lower what this herd has seen.
+        # A slow node's measurement would lower what this herd has seen, and so excuse that node. One trial
+        # understates a registry that limits each connection (`first_trial_meets_a_throttled_connection`).
         total = max(total, self.ceiling, self.slot_rate * self._workload.slots)
         per_blob = max(per_blob, self.ceiling)
+        # A slow node would have no deadline at a new registry, and always be late at a measured registry.
         if total == math.inf or self._is_own_bottleneck():
             total = min(total, self._own_limit)
+        # Without the share, ten pulls on one node would each expect the whole rate, and all be late.
+        # Without the cap, one download that began minutes late would excuse a trickle.
         return Rates(total * (self._share.mean() or 1.0), per_blob, min(latency, PATIENCE))
 
     def _is_trailing(self) -> bool:
@@ -190,20 +202,33 @@ class Estimate:
     def complaint(self, now: float) -> Reason | None:
         """Return why the pull cannot wait any longer, or None if it can."""
         schedule, is_measured = self.schedule, self.is_measured(now)
+        # A link that keeps the pace of a lost trial would be left as slow below. Without a measurement there
+        # is no pace to keep, and a steady but slow link would never be left.
         if is_measured and not schedule.is_slipping:
             return None
         reading, rate = self._workload.reading(), self.rates(now).total
         slowest_write = self._slowest_write(now)
+        # A distant deadline would keep a large pull with silent peers until containerd times out. With no
+        # deadline, only a stall lets a large layer leave them. On a very slow link, healthy peers are silent
+        # for longer (`one_write_takes_over_20_seconds`).
         if schedule.stalled_for >= (max(MAX_PATIENCE, slowest_write) if is_measured else PATIENCE):
             return Reason.STALLED
+        # This is the usual way to leave a slow holder. Without a rate, any pause of `SLACK` would look late.
         if rate < math.inf and schedule.is_late(self.spare(now)):
             return Reason.LATE
+        # The guesses below would make a holder's short pause cost a copy, although the deadline is far.
         if self._history.is_measured(self._registry, now):
             return None
+        # A pull that ends within the bound would start a trial, and so would one whose only source has
+        # paused (`only_witness_pauses`).
         if not schedule.may_be_late(self._workload.work(), excused=self._excused()):
             return None
+        # A first herd would stay behind a slow lease holder if its layers are too large for a cheap trial.
+        # But a healthy link that loses its first packets looks slow too (tests/simulation/test_queues.py).
         if self._bandwidth.is_behind_slow_link(reading, now) and not self._link_may_recover(now):
             return Reason.LATE
+        # Without a trial, the pull would stay with a slow holder for lack of a rate. After a lost trial, or
+        # on a slow node, the pull has a rate, and each pause would measure the registry again.
         return None if is_measured else Reason.UNMEASURED
 
     def _link_may_recover(self, now: float) -> bool:

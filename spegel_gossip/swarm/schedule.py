@@ -102,25 +102,36 @@ class Schedule:
         the deadline includes time for those bytes too. `in_transit` is the bytes by which healthy peers can
         trail the registry. `multiplier` stretches the deadline. It does not stretch the limit for a stall,
         because containerd's own timeout is fixed.
+
+        Each comment gives the case that fails without its line. Most are in tests/unit/swarm.
         """
         rate = rates.for_requests(requests)
+        # Without their round trips, tiny blobs would fall behind even at the pace of a far registry.
         worth = self._received / rate + self._completed * rates.latency / requests
+        # A busy node would leave its peers for a registry that is no faster there.
         self.waited += (charged := seconds / multiplier)
         count, round_trips = self._unpriced
+        # Blobs from the registry would lengthen the deadline, and use none of it.
         if not seconds:
             count, round_trips = count + self._received, round_trips + self._completed / requests
         self.waited += count / rate + round_trips * rates.latency
+        # The same holds for the blobs that arrive before the registry is measured.
         self._unpriced = (0, 0.0) if rate < math.inf else (count, round_trips)
         self._since_stall += self._received
         self.stalled_for += seconds
+        # A holder that has paused would be judged as a steady flow, and left for a slow registry.
         self.steady_for = self.steady_for + seconds if self.stalled_for < SLIP_TIMEOUT else 0.0
+        # Tiny blobs and the pieces of a slow link are progress. A trickle of bytes would hide a stall.
         if self._completed or self._since_stall >= MIN_PROGRESS:
             self._since_stall, self.stalled_for = 0, 0.0
         self._received = self._completed = 0
-        # Bytes arrive in bursts, so the bucket keeps the credit for one.
+        # Healthy peers send in bursts, so the bucket keeps the credit for one burst. With more credit, a fast
+        # start would hide a slow spell.
         behind = max(self.behind + charged - FACTOR * worth, -FACTOR * in_transit / rate - rates.latency)
+        # A late pull would recover by a trickle in each tick in which it waits for containerd.
         if not seconds and self.behind >= SLACK and FACTOR * worth < TICK_INTERVAL:
-            behind = SLACK  # a trickle is no recovery, even in a tick that is not charged
+            behind = SLACK
+        # At an unknown rate no byte has any worth, so every pull would fall behind.
         self.behind = min(SLACK, behind if rate < math.inf else self.stalled_for / multiplier)
 
     def forgive(self) -> None:
