@@ -154,3 +154,14 @@ async def test_a_private_pull_sends_one_check_in_the_background(node, autojump_c
     assert node.registry.requests == before
     await trio.sleep(1)
     assert node.registry.requests == before + 1
+
+
+async def test_a_retry_at_a_slow_but_healthy_registry_starts_no_proof(node, autojump_clock):
+    node.registry.latency = 2
+    assert await node.pull("team/held", has_secret=False) is None
+    await trio.sleep(2 * CHECK_INTERVAL)
+    before = node.registry.requests
+
+    assert await node.pull("team/held") == "registry"
+    # The probe and containerd each need a challenge, a token and the manifest.
+    assert (node.registry.requests - before, node.test_pulls) == (6, 0)

@@ -138,6 +138,7 @@ async def test_only_a_mirrored_image_under_the_policy_login_needs_a_login(start,
         (DENIED, changed(SILENT, contact=Contact.NONE), "new", CHECK_PATIENCE),  # behind a proxy
         (BAD_CERTIFICATE, SILENT, "new", CHECK_PATIENCE),
         (ERROR, SILENT_TOKEN, "held", CHECK_PATIENCE),
+        (REFUSED, SILENT_TOKEN, "new", BRIEF_WAIT),
         (DENIED, SILENT_TOKEN, "retry", PROBE_PATIENCE),
         (ERROR, SILENT_TOKEN, "import", CHECK_PATIENCE),
         (SILENT, SILENT, "import", PROBE_PATIENCE),
