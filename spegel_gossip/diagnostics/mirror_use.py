@@ -73,7 +73,7 @@ class MirrorUse:
         """Bypasses with a known cause, such as a broken hosts.toml. `doctor` reports only the cause."""
 
         self._confirmed: set[str] = set()
-        """The registries whose bypass was examined, and may be a fault of CRI's own pulls."""
+        """The registries for which `doctor` reports a bypass, because `_examine` found no harmless cause."""
 
         self._limiter = trio.CapacityLimiter(1)
 

@@ -55,7 +55,11 @@ class TaintLease:
         self._as_pod = RestClient(configure, kind="Kubernetes object", rights=rights)
         self._as_lease = RestClient(configure, kind="Kubernetes object", rights=rights, token=self.token)
         self._holder = str(uuid.uuid4())
-        """Pods overlap during a rollout. The lease belongs to the one that wrote it last."""
+        """This pod's id, which it writes into the ClusterRole.
+
+        An old and a new pod run together during a rollout, and the id keeps the old pod from removing the new
+        pod's rights.
+        """
 
         self._token = ""
         self._token_at = 0.0

@@ -47,7 +47,10 @@ MAX_CLUSTER_LOOKUP_RATE = 20.0
 """Lookups per second that the listed nodes may make together, whether or not they have found each other."""
 
 NEW_NODE_PERIOD = 120.0
-"""Seconds for which joining is urgent, after this node starts or while it is alone and finds a new seed."""
+"""Seconds for which a node without peers tries to join every `URGENT_INTERVAL`.
+
+The period begins when the node starts, and again whenever such a node finds a new seed address.
+"""
 
 URGENT_INTERVAL = 0.5
 """Seconds between urgent attempts to join. A pull waits for an attempt at most this long."""
