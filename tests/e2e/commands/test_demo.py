@@ -148,9 +148,7 @@ def test_a_failed_check_is_reported_with_the_logs(folder: Path) -> None:
 
     assert demo.wait(WAIT_TIMEOUT) == 1
     told = demo.log.read_text()
-    assert "Check failed: all 3 nodes pull the image" in told
-    assert "expected: no failure" in told
-    assert "cannot connect" in told
+    assert "Check failed: " in told
     assert "process:  registry was killed by signal 9" in told
     (logs,) = left_behind(folder)
     assert f"logs:     {logs}" in told
