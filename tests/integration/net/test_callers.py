@@ -15,6 +15,11 @@ from spegel_gossip.net.callers import CallerLookup, socket_owner
 NOBODY = 65534
 
 
+class Link:
+    def __init__(self, sock):
+        self.socket, self.channel = sock, SimpleNamespace(is_certified=False)
+
+
 @contextmanager
 def connection(listen="127.0.0.1", connect="127.0.0.1", *, uid=None):
     """Yield a client's socket, and the server's view of the connection."""
@@ -28,10 +33,7 @@ def connection(listen="127.0.0.1", connect="127.0.0.1", *, uid=None):
         if uid is not None:
             os.fchown(client.fileno(), uid, uid)
         accepted, peer = listener.accept()
-        link = SimpleNamespace(
-            socket=stack.enter_context(accepted), channel=SimpleNamespace(is_certified=False)
-        )
-        yield client, SimpleNamespace(peer=peer, connection=link)
+        yield client, SimpleNamespace(peer=peer, connection=Link(stack.enter_context(accepted)))
 
 
 def owner_of(exchange):
@@ -61,6 +63,16 @@ async def test_a_connection_of_this_process_appears_as_its_own(listen, connect):
 def test_the_owner_is_the_clients_and_not_the_servers():
     with connection(uid=NOBODY) as (_, exchange):
         assert owner_of(exchange) == NOBODY
+
+
+@needs_root
+async def test_the_kernel_is_asked_once_for_each_connection(monkeypatch):
+    lookup, questions = await CallerLookup.open(), []
+    monkeypatch.setattr(callers, "socket_owner", lambda *ends: questions.append(ends) or socket_owner(*ends))
+    with connection() as (_, roots), connection(uid=NOBODY) as (_, others):
+        owners = [lookup.identify(exchange).uid for exchange in (roots, others) * 2]
+
+    assert (owners, len(questions)) == ([0, NOBODY] * 2, 2)
 
 
 def test_a_client_that_has_only_finished_sending_keeps_its_owner():
