@@ -21,6 +21,9 @@ async def _is_ready(_manifest: Digest) -> bool:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PullPreparation:
+    forget_hosts: Callable[[], None] = lambda: None
+    """Called with each request for a manifest, because containerd reads hosts.toml anew for each pull."""
+
     settle_downloads: Callable[[Reference], Awaitable[None]] = _nothing
     """Awaited with each name that containerd begins to pull, even during a pause."""
 
