@@ -29,6 +29,8 @@ class BegunPulls:
 
     def __post_init__(self) -> None:
         self._arrived, self._unreviewed = trio.open_memory_channel[Digest](MAX_UNREVIEWED)
+        self._layers: set[Digest] = set()
+        """Those of the images that were reviewed last. They need no review, because they are no config."""
 
     def is_running(self, image: Image) -> bool:
         """Return whether this node is pulling an image."""
@@ -39,7 +41,9 @@ class BegunPulls:
     async def on_content(self, event: ContentEvent) -> None:
         """The ledger must have seen the event."""
         download = self.ledger.downloads.get(event.digest) if isinstance(event, BlobAdded) else None
-        if download is not None and download.sources[REGISTRY] and not download.is_manifest:
+        if download is None or download.is_manifest or download.digest in self._layers:
+            return
+        if download.sources[REGISTRY]:
             with suppress(trio.WouldBlock):
                 self._arrived.send_nowait(download.digest)
 
@@ -50,10 +54,11 @@ class BegunPulls:
                     await self.latest.announce_begun(image)
 
     async def _images_with(self, *, config: Digest) -> list[Image]:
-        return [
+        images = [
             image
             for pull in self.ledger.unfinished(trio.current_time())
             if pull.root is not None and config in pull.downloads
             for image in await self.store.describe(pull.name, pull.root)
-            if image.parts and image.parts[0].digest == config
         ]
+        self._layers = {part.digest for image in images for part in image.parts[1:]}
+        return [image for image in images if image.parts and image.parts[0].digest == config]
