@@ -9,7 +9,7 @@ No node repeats a survey that another node has sent, because every result is a f
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import accumulate
@@ -110,6 +110,33 @@ class _RegistrySurveys:
     connection: _Failing = field(default_factory=_Failing)
     changed: trio.Event = field(default_factory=trio.Event)
 
+    _ranked: list[SurveyRequest] = field(default_factory=list)
+    """The waiting surveys, the most urgent last. It is empty if a rank may have changed."""
+
+    def add(self, request: SurveyRequest) -> SurveyRequest:
+        """Queue a survey, or merge it into the one that waits for its image. Return the waiting survey."""
+        waiting = self.waiting[request.image] = self.waiting.get(request.image, request)
+        waiting.must_open |= request.must_open
+        waiting.follows_pull |= request.follows_pull
+        waiting.stored_at_ms = max(waiting.stored_at_ms, request.stored_at_ms)
+        self._ranked = []
+        return waiting
+
+    def due(self, now: float) -> Iterator[SurveyRequest]:
+        """Yield the surveys that are due, the most urgent first."""
+        if self.connection.due_at > now:
+            return
+        while self._ranked and not self._is_waiting(self._ranked[-1]):
+            self._ranked.pop()
+        if not self._ranked:
+            self._ranked = sorted(self.waiting.values(), key=self.rank, reverse=True)[::-1]
+        for request in reversed(self._ranked):
+            if self._is_waiting(request) and self.due_at(request) <= now:
+                yield request
+
+    def _is_waiting(self, request: SurveyRequest) -> bool:
+        return self.waiting.get(request.image) is request
+
     def rank(self, request: SurveyRequest) -> int:
         """Return a number that is higher for a more urgent survey, and that other nodes can compare."""
         likeness = min(sum(prefix in self.missed for prefix in _prefixes(request.image)), _MAX_LIKENESS)
@@ -122,6 +149,7 @@ class _RegistrySurveys:
     def record_miss(self, image: Reference) -> None:
         for prefix in _prefixes(image):
             self.missed[prefix] = None
+        self._ranked = []
 
 
 class Surveyor:
@@ -137,15 +165,12 @@ class Surveyor:
         """A registry has an entry while a task works on its surveys."""
 
     def request(self, request: SurveyRequest) -> None:
-        image, registry = request.image, request.image.registry
+        registry = request.image.registry
         if (queue := self._queues.get(registry)) is None:
             turn = SurveyTurn(registry, self._facts, self._rivals, started_at=self._started_at)
             queue = self._queues[registry] = _RegistrySurveys(turn, SurveySender(self._probes))
             self._probes.start_soon(partial(self._run, registry))
-        waiting = queue.waiting[image] = queue.waiting.get(image, request)
-        waiting.must_open |= request.must_open
-        waiting.follows_pull |= request.follows_pull
-        waiting.stored_at_ms = max(waiting.stored_at_ms, request.stored_at_ms)
+        waiting = queue.add(request)
         if request.follows_pull:  # The registry is back.
             queue.connection, waiting.failing = _Failing(), _Failing()
         queue.changed.set()
@@ -179,11 +204,11 @@ class Surveyor:
 
     async def _most_urgent(self, queue: _RegistrySurveys) -> SurveyRequest | None:
         """Return the next survey that is due. Until a node has the turn, it does not burden its peers."""
-        now, access = trio.current_time(), replace(self._probes.access, asks_peers=False)
-        due = [one for one in queue.waiting.values() if queue.due_at(one) <= now]
-        for request in sorted(due, key=queue.rank, reverse=True):
+        access = replace(self._probes.access, asks_peers=False)
+        for request in queue.due(trio.current_time()):
             if not await self._drop_if_needless(queue, request, access):
                 return request
+            await trio.lowlevel.checkpoint()
         return None
 
     async def _has_peer_failed(self, queue: _RegistrySurveys, request: SurveyRequest) -> bool:
@@ -198,7 +223,9 @@ class Surveyor:
 
     async def _wait(self, queue: _RegistrySurveys) -> None:
         queue.turn.leave()
-        due_at = min(map(queue.due_at, queue.waiting.values()), default=-math.inf)
+        due_at = queue.connection.due_at
+        if not queue.waiting or due_at <= trio.current_time():
+            due_at = min(map(queue.due_at, queue.waiting.values()), default=-math.inf)
         with trio.move_on_at(math.inf if self._is_paused() else due_at):
             await queue.changed.wait()
 
