@@ -9,7 +9,7 @@ from fnmatch import fnmatch
 
 import click
 
-from spegel_gossip.util.imports import hidden_modules
+from spegel_gossip.util.imports import deferred_modules, hidden_modules
 from spegel_gossip.util.log_queue import queue_stderr
 
 # This must run before any other module imports structlog, which would load rich to format tracebacks.
@@ -99,6 +99,10 @@ def import_node() -> Callable[[NodeConfig, Sequence[str]], Awaitable[None]]:
     gc.disable()
     # httpcore would load this for asyncio, but registry probes run on trio.
     with hidden_modules("anyio"):
+        # These take 4 MiB, and only the status page, a SOCKS proxy or no request at all needs them.
+        with deferred_modules("aiofiles", "h2", "hypercorn.asyncio", "hypercorn.trio", "pdb", "socksio"):
+            import httpcore  # noqa: F401
+            import quart_trio  # noqa: F401
         from spegel_gossip.node import run_node
 
     gc.freeze()

@@ -14,8 +14,8 @@ from typing import Any, Final, cast
 import httptools
 import trio
 from hypercorn.config import Config
-from hypercorn.trio import serve
 from hypercorn.typing import ASGIFramework
+lazy from hypercorn.trio import serve
 
 from spegel_gossip.net.http.connection import Exchange
 from spegel_gossip.net.http.head import render_request

@@ -5,6 +5,7 @@ import pytest
 
 # An imported module uses memory for as long as the node runs, and the default settings need none of these.
 UNUSED = {"anyio", "rich", "pygments", "tomlkit", "kubernetes", "urllib3", "httpx", "dns", "hypothesis"}
+UNUSED |= {"aiofiles", "pdb", "socksio"}  # Libraries import these, but the node defers them.
 MAX_LIBRARY_MODULES = 560
 """This catches a large library that `UNUSED` does not name. A module takes about 40 kB."""
 
