@@ -14,15 +14,14 @@ from spegel_gossip.oci.reach import Reach
 from spegel_gossip.oci.reference import Reference, repository_of
 from spegel_gossip.oci.walk import walk
 from spegel_gossip.routing.lookup.holdings import MAX_EXPECTED, Holdings
+from spegel_gossip.util.multimap import MultiMap
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Image:
     record: ImageChanged
     listed: list[Digest] = field(default_factory=list)
     """The digests that the image references, including those that are not stored."""
-
-    unproven: set[Digest] = field(default_factory=set)
 
 
 class ImageIndexer:
@@ -45,9 +44,11 @@ class ImageIndexer:
         self._store = store
         self._allows = allows
         self._has_only_imports = has_only_imports
-        # Both are bounded by the number of images in the store.
+        # These are bounded by the images in the store.
         self._images: dict[Reference, _Image] = {}
         self._waiting: OrderedDict[Reference, _Image] = OrderedDict()
+        self._unproven: MultiMap[Digest, _Image] = MultiMap()
+        """The images that list a digest without a proof."""
         self._pulled: deque[tuple[str, Digest]] = deque(maxlen=MAX_EXPECTED)
         self._woken = trio.Event()
         self.is_busy = False
@@ -63,6 +64,7 @@ class ImageIndexer:
         name = image.name
         is_filtered = self.is_filtered(name.registry, name.repository)
         if is_filtered or self._allows(name.registry, name.repository, name.tag):
+            self.image_removed(name)
             self._waiting[name] = self._images[name] = _Image(image)
             # Filtered images go first, so that no waiting image shares their layers meanwhile.
             self._waiting.move_to_end(name, last=not is_filtered)
@@ -84,7 +86,9 @@ class ImageIndexer:
 
     def image_removed(self, name: Reference) -> None:
         """A queued image is still indexed, because the layers of a filtered image may outlast its name."""
-        self._images.pop(name, None)
+        if (image := self._images.pop(name, None)) is not None:
+            for digest in image.listed:
+                self._unproven.discard(digest, image)
 
     def blob_added(self, digest: Digest) -> None:
         if (expected := self.holdings.take_expected(digest)) is not None:
@@ -93,11 +97,10 @@ class ImageIndexer:
             if is_manifest:
                 self._pulled.append((repository, digest))
                 self._wake()
-        for image in self._images.values():
-            if digest in image.unproven:
-                repository = repository_of(image.record.name)
-                if not self.holdings.has_proof(repository, digest):
-                    self.holdings.doubt(repository, digest, until=image.record.updated_at)
+        for image in self._unproven.get(digest):
+            repository = repository_of(image.record.name)
+            if not self.holdings.has_proof(repository, digest):
+                self.holdings.doubt(repository, digest, until=image.record.updated_at)
 
     def download_ended(self, digest: Digest) -> None:
         """Forget a failed download, so that it gets no credit for a blob that arrives in another way."""
@@ -108,7 +111,7 @@ class ImageIndexer:
         """Return each repository with the digests that its local images reference."""
         for name, image in list(self._images.items()):
             if name.tag and name.digest and name.digest not in self._store.blobs():
-                del self._images[name]  # No event reports the removal of an unreported image.
+                self.image_removed(name)  # No event reports the removal of an unreported image.
             else:
                 repository = repository_of(name)
                 yield from ((repository, digest) for digest in image.listed)
@@ -152,8 +155,9 @@ class ImageIndexer:
                 self.reach.add([digest])
             if is_proof(self._listing(image.record, repository, digest)):
                 self.holdings.prove(repository, digest)
-            if not (has_proof := self.holdings.has_proof(repository, digest)):
-                image.unproven.add(digest)
+            has_proof = self.holdings.has_proof(repository, digest)
+            if not has_proof and self._images.get(name) is image:
+                self._unproven.add(digest, image)
             return has_proof
 
         await self._walk(image.record.digest, record)
