@@ -131,7 +131,9 @@ class _Judge:
         if self._timing.is_over_bound:
             without, actual = self._verdict.seconds(self._position)
             text = f"it takes {actual:.1f} s, against {without:.1f} s without mirrors"
-            if exception := self._excuse_for_retry() or self._timing.exception(judge):
+            if self._timing.has_ended and (
+                exception := self._excuse_for_retry() or self._timing.exception(judge)
+            ):
                 yield self._finding(EXCEPTED, exception, text)
             else:
                 yield self._finding(LATE, self._circumstance(LATE), text)

@@ -1,6 +1,7 @@
-"""A known limit costs no more than its exception allows, and needs no other exception."""
+"""A known limit costs no more than its exception allows, and needs no other exception.
 
-import math
+A limit without an exception is an `xfail`, so that its fix fails no test.
+"""
 
 import pytest
 
@@ -51,30 +52,35 @@ def test_a_holder_is_as_good_as_the_one_connection_that_was_measured():
 
     _, seconds = verdict.seconds(2)
     at_the_measured_rate = long_pulls.EVEN.size / (20 * MBIT)
-    assert [one.rule for one in verdict.findings] == [LATE]
+    assert {one.rule for one in verdict.findings} <= {LATE}
     assert seconds <= 2 * at_the_measured_rate + 3
     assert verdict.copies_of(long_pulls.EVEN) == 0
 
 
-def test_a_pull_that_need_not_queue_can_meet_a_fault_that_it_would_wait_out():
+@pytest.mark.xfail(strict=False, raises=AssertionError, reason="a known limit")
+@pytest.mark.parametrize(
+    "scenario",
+    [long_pulls.only_one_connection_was_measured, known_limits.cache_leaves_while_the_registry_is_silent],
+    ids=["only one connection was measured", "a running pull loses its cache"],
+)
+def test_a_pull_keeps_the_bound(scenario):
+    assert judge(scenario).findings == []
+
+
+def test_a_pull_that_need_not_queue_loses_at_most_an_attempt_to_a_fault_that_it_would_wait_out():
     scenario = known_limits.free_slot_exposes_a_pull_to_a_fault
     last = len(scenario.events) - 1
 
     verdict = judge(scenario)
 
-    assert [len(run.pulls[last]) for run in (verdict.control, verdict.mirrored)] == [1, 2]
+    assert len(verdict.control.pulls[last]) == 1
+    assert len(verdict.mirrored.pulls[last]) <= 2
     assert verdict.findings == []
 
 
-def test_a_running_pull_loses_a_cache_that_leaves_hosts_toml():
-    verdict = judge(known_limits.cache_leaves_while_the_registry_is_silent)
-
-    without, actual = verdict.seconds(1)
-    assert without < actual == math.inf
-
-
-def test_the_registry_counts_the_manifest_of_a_pull_that_has_lost_its_cache():
+def test_the_registry_counts_at_most_the_manifest_of_a_pull_that_has_lost_its_cache():
     verdict = judge(known_limits.cache_leaves_before_the_manifest)
 
-    assert [run.counted_downloads.total() for run in (verdict.control, verdict.mirrored)] == [0, 1]
+    assert verdict.control.counted_downloads.total() == 0
+    assert verdict.mirrored.counted_downloads.total() <= 1
     assert verdict.findings == []

@@ -44,6 +44,7 @@ def rules_for(scenario, control, mirrored, *, with_one_fault=()):
 
 
 FAILS = [Attempt(at, at + 1, None, "not found") for at in (10, 21, 42)]
+HANGS = [Attempt(10)]
 
 
 @pytest.mark.parametrize(
@@ -62,6 +63,14 @@ FAILS = [Attempt(at, at + 1, None, "not found") for at in (10, 21, 42)]
         (TWO_FAULTS, gets(NEW_DIGEST), gets(NEW_DIGEST, 7.9), [EXCEPTED]),
         (TWO_FAULTS, gets(NEW_DIGEST), gets(NEW_DIGEST, 8.1), [LATE]),
         ((), gets(NEW_DIGEST), FAILS, [FAILED]),
+        (
+            (RegistryFault(10.5, 503, 5, "blobs"),),
+            gets(NEW_DIGEST),
+            FAILS[:1] + gets(NEW_DIGEST, 12),
+            [EXCEPTED],
+        ),
+        ((RegistryFault(10.5, 503, requests="blobs"),), gets(NEW_DIGEST), FAILS, [LATE]),
+        ((RegistryFault(10.5, "silent", requests="blobs"),), gets(NEW_DIGEST), HANGS, [LATE]),
         ((), gets(NEW_DIGEST), gets(OLD_DIGEST, by_mirror=True), [WRONG]),
         ((OUTAGE,), FAILS, gets(NEW_DIGEST, by_mirror=True), []),
         ((OUTAGE,), FAILS, gets(OLD_DIGEST, by_mirror=True), [WRONG]),

@@ -69,6 +69,11 @@ class Timing:
     def is_over_bound(self):
         return success_at(self._control) < math.inf and self._ended_at > self._bound(self._position)
 
+    @property
+    def has_ended(self):
+        """Whether the pod got its image or was deleted. No exception covers any other pull."""
+        return self._ended_at < math.inf
+
     def exception(self, judge):
         """Name the exception that covers a pull over the bound, if any. `judge` runs another scenario."""
         if self.meets_later_fault() or self._races_with_runtime():
