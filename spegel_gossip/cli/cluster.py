@@ -24,6 +24,7 @@ from spegel_gossip.diagnostics.cluster.shapes import (
     CheckShape,
     ClusterImageShape,
     HealthShape,
+    ImageTotalsShape,
     ProblemShape,
 )
 from spegel_gossip.util.findings import Check, CheckGroup, format_bytes, format_count, format_names
@@ -33,6 +34,8 @@ MAX_DETAILED = 4
 
 MAX_LISTED = 10
 """Maximum number of problems that are printed, so that the output fits on a screen."""
+
+_COVER_STYLES = {"covered": "green", "logins": "green", "none": "red"}
 
 
 def print_health(health: HealthShape, *, verdict_mark: str = "") -> None:
@@ -53,6 +56,8 @@ def print_health(health: HealthShape, *, verdict_mark: str = "") -> None:
         print_line()
         _print_problems(health["findings"])
     print_line()
+    if images := health.get("images"):
+        print_line(_count_uncovered(images))
     for sentence in re.split(r"(?<=\.) ", health["speed"]["verdict"]):
         print_line(sentence)
     if verdict_mark:
@@ -65,6 +70,14 @@ def print_health(health: HealthShape, *, verdict_mark: str = "") -> None:
         print_line(f"working, with {warnings}", colour="yellow")
     else:
         print_line(f"healthy: all {len(health['checks'])} checks passed", colour="green")
+
+
+def _count_uncovered(images: ImageTotalsShape) -> str:
+    uncovered = images["uncovered_in_use"]
+    count = f"Images in use without outage cover: {uncovered:,} of {images['in_use']:,}"
+    if unknown := images["unknown_in_use"]:
+        count += f", and {unknown:,} unknown"
+    return f"{count} (see `images --in-use --uncovered`)." if uncovered or unknown else f"{count}."
 
 
 def _print_group(group: str, checks: Sequence[CheckShape]) -> None:
@@ -102,39 +115,31 @@ def _print_problems(problems: Sequence[ProblemShape]) -> None:
 
 @click.command("images")
 @click.argument("pattern", required=False)
+@click.option("--in-use", is_flag=True, help="List only images that containers use now.")
+@click.option("--uncovered", is_flag=True, help="List only images that are not known to have outage cover.")
 @click.option(
     "--at-risk",
     is_flag=True,
-    help="List only images that have no outage cover, or are stored on a single node or on fewer nodes than "
+    help="Like `--uncovered`, but also list images that are stored on a single node or on fewer nodes than "
     "the mirror's setting `--min-copies` requires.",
 )
 @admin_options
-def images(pattern: str | None, at_risk: bool, as_json: bool, socket: Path) -> None:
-    """List the images in the cluster with their size, platforms, copies and zones.
+def images(pattern: str | None, as_json: bool, socket: Path, **flags: bool) -> None:
+    """List the images in the cluster, and whether another node would get them if their registry were down.
 
     PATTERN matches any part of the name, ignoring case. It may contain the wildcards * and ?, or a digest.
     """
-    query = {"pattern": pattern or ""} | ({"at_risk": "1"} if at_risk else {})
+    query = {"pattern": pattern or ""} | {flag: "1" for flag, is_set in flags.items() if is_set}
     catalog: CatalogShape = admin_get(socket, "/cluster/images", query)
     if as_json:
         print_json(catalog)
     elif catalog["images"]:
-        columns = ("IMAGE", "DIGEST", "SIZE", "PLATFORMS", "COPIES", "ZONES", "NOTE")
+        columns = ("IMAGE", "DIGEST", "SIZE", "PLATFORMS", "COPIES", "ZONES", "COVER", "NOTE")
         print_table(columns, list(map(_image_row, catalog["images"])))
-        print_line(f"{format_count(catalog['total'], 'image')}, {catalog['at_risk']:,} at risk", err=True)
-    elif pattern:
-        print_line(
-            f"no image{' at risk of being lost' if at_risk else ''} matches {pattern!r}; "
-            "the wildcards are * and ?",
-            err=True,
-        )
+        print_line(_count_images(catalog), err=True)
+        _print_remedies(catalog["images"])
     else:
-        print_line(
-            "no image is at risk of being lost from the cluster"
-            if at_risk
-            else "the cluster holds no images",
-            err=True,
-        )
+        print_line(_no_images(pattern, **flags), err=True)
     if catalog["missing"]:
         missing = format_names([f"{name} ({reason})" for name, reason in catalog["missing"].items()])
         print_line(
@@ -150,10 +155,50 @@ def images(pattern: str | None, at_risk: bool, as_json: bool, socket: Path) -> N
         )
 
 
+def _count_images(catalog: CatalogShape) -> str:
+    counts = [f"{catalog['uncovered']:,} without outage cover"]
+    if catalog["unknown"]:
+        counts.append(f"{catalog['unknown']:,} unknown")
+    counts.append(f"{catalog['single_copies']:,} with a single copy")
+    return f"{format_count(catalog['total'], 'image')}: {', '.join(counts)}"
+
+
+def _no_images(pattern: str | None, *, in_use: bool, uncovered: bool, at_risk: bool) -> str:
+    subject = "no image in use" if in_use else "no image"
+    if pattern:
+        kind = " without outage cover" if uncovered else " at risk of being lost" * at_risk
+        return f"{subject}{kind} matches {pattern!r}; the wildcards are * and ?"
+    if uncovered:
+        return f"{subject} lacks outage cover"
+    if at_risk:
+        return f"{subject} is at risk of being lost from the cluster"
+    return "no image is in use" if in_use else "the cluster holds no images"
+
+
+def _print_remedies(rows: Sequence[ClusterImageShape]) -> None:
+    """Print each remedy once, after the images that need it."""
+    groups: dict[str, list[ClusterImageShape]] = {}
+    for row in rows:
+        if row["remedy"]:
+            groups.setdefault(row["remedy"], []).append(row)
+    for remedy, group in sorted(groups.items(), key=lambda item: -len(item[1]))[:MAX_LISTED]:
+        names = format_names(list(dict.fromkeys(row["name"] for row in group)), shown=2)
+        print_line(f"\n{group[0]['reason']}: {names}", err=True)
+        print_line(INDENT + remedy, err=True)
+    if len(groups) > MAX_LISTED:
+        print_line(f"\nuse --json or a PATTERN to see all {len(groups):,} remedies", err=True)
+
+
 def _image_row(image: ClusterImageShape) -> tuple[object, ...]:
     holder = f", on {image['holders'][0]}" if image["copies"] == 1 else ""
-    warm = image["warm"]
-    notes = (image["risk"] + holder, f"warm on {format_count(warm, 'node')}" if warm else "")
+    warm, shortfall = image["warm"], image["shortfall"]
+    is_move_news = image["moved_to"] and image["cause"] not in {"moved", "platform"}
+    notes = (
+        image["reason"],
+        f"tag moved to {short_digest(image['moved_to'])}" if is_move_news else "",
+        shortfall and shortfall + holder,
+        f"warm on {format_count(warm, 'node')}" if warm else "",
+    )
     return (
         image["name"].partition("@")[0],
         short_digest(image["digest"]),
@@ -161,6 +206,7 @@ def _image_row(image: ClusterImageShape) -> tuple[object, ...]:
         ",".join(image["platforms"]) or "-",
         image["copies"],
         ",".join(image["zones"]) or "-",
+        Cell(image["cover"], _COVER_STYLES.get(image["cover"], "yellow")),
         Cell("; ".join(filter(None, notes)), _risk_style(image)),
     )
 

@@ -20,6 +20,7 @@ from urllib.parse import urlsplit
 import trio
 
 from spegel_gossip.config import NodeConfig
+from spegel_gossip.diagnostics.cover import CoverGap
 from spegel_gossip.diagnostics.doctor import docker, machine
 from spegel_gossip.diagnostics.host_port import host_port_remedy
 from spegel_gossip.ledger.pulls import Bypass, Ledger
@@ -145,6 +146,19 @@ class MirrorUse:
         )
         faults = [bypass for bypass in self._faults() if bypass.name.registry == registry]
         return found or (self._bypass_finding(faults) if faults else None)
+
+    async def cover_gaps(self) -> dict[str, list[CoverGap]]:
+        """Return what keeps this node's pods from outage cover, by registry or `DEFAULT_FOLDER`."""
+        gaps = {}
+        for registry in await run_in_thread(self._path.configured_registries, limiter=self._limiter):
+            knows_hosts = await run_in_thread(self._path.knows_hosts, registry, limiter=self._limiter)
+            applies = {
+                CoverGap.BYPASS: await self.bypass_cause(registry) is not None,
+                CoverGap.UNDETECTED: not knows_hosts,
+                CoverGap.NO_KEY: await self._entries.lacks_key(registry),
+            }
+            gaps[registry] = [gap for gap in applies if applies[gap]]
+        return gaps
 
     def _is_withdrawn(self) -> bool:
         """Return whether a pause has removed the mirror from hosts.toml."""

@@ -1,32 +1,46 @@
 """Builds this node's reports for the cluster-wide status page and commands."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
+from functools import partial
 
 import trio
 from msgspec.structs import replace
 
-from spegel_gossip.diagnostics.cluster.collector import CHECKUP_PATH, IMAGES_PATH, STATUS_PATH, Collector
-from spegel_gossip.diagnostics.cluster.inventory import ImageInventory
+from spegel_gossip.diagnostics.cluster.collector import (
+    CHECKUP_PATH,
+    IMAGES_PATH,
+    PULLER_PATH,
+    STATUS_PATH,
+    Collector,
+)
+from spegel_gossip.diagnostics.cluster.inventory import ImageInventory, platform_name
 from spegel_gossip.diagnostics.cluster.progress import pull_progress, warm_progress
 from spegel_gossip.diagnostics.cluster.reports import (
+    PullerReport,
     PullProgress,
-    ReportedFinding,
     StatusReport,
     milliseconds,
+    reported_finding,
 )
 from spegel_gossip.diagnostics.cluster.speed import PullTimes
 from spegel_gossip.diagnostics.cluster.traffic import TRAFFIC_PATH, Traffic
 from spegel_gossip.diagnostics.cluster.view import ClusterView
+from spegel_gossip.diagnostics.cover import CoverGap
+from spegel_gossip.diagnostics.forecast import CoverForecaster
+from spegel_gossip.diagnostics.mirror_use import MirrorUse
 from spegel_gossip.interfaces.messages import capped, encode
 from spegel_gossip.interfaces.spares import Image
 from spegel_gossip.node.assembly import Parts
 from spegel_gossip.node.diagnosis import make_early_pulls
-from spegel_gossip.util.chart_values import with_chart_values
-from spegel_gossip.util.findings import Finding, Level
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.pullpath.hosts.plan import DEFAULT_FOLDER
 from spegel_gossip.util.strings import without_surrogates
 
 REFRESH_TIMEOUT = 2.2
 """Seconds for rerunning the health checks at another node's request, which must not time out."""
+
+USE_TIMEOUT = 0.5
+"""Seconds that the image list waits to learn which images are in use. It then takes the earlier result."""
 
 
 class Reporter:
@@ -34,13 +48,16 @@ class Reporter:
 
     def __init__(self, parts: Parts, spares: Callable[[], Iterable[Image]]) -> None:
         self._parts = parts
+        forecaster = CoverForecaster(
+            parts.resolver, is_paused=parts.declarations.is_paused, serves_layout=parts.containerd is None
+        )
         self.inventory = ImageInventory(
             parts.store,
             parts.config.content_filter,
             spares,
             parts.resolver.catalog.current,
-            parts.resolver.uncovered_by,
-            parts.resolver.is_unshared_import,
+            forecaster.forecast,
+            self._idle_manifests,
         )
         self.traffic = Traffic(
             parts.config.node_name,
@@ -72,6 +89,7 @@ class Reporter:
             witnessed_pulls=self.traffic.orphaned_pulls(live, now),
             probe_age_ms=None if probe_age is None else milliseconds(probe_age),
             early_bytes=0 if self.early_pulls is None else capped(self.early_pulls.recent_bytes()),
+            registries_failing=tuple(parts.resolver.report.failing()),
         )
         if parts.pull_space is not None:
             keeper = parts.pull_space.keeper
@@ -95,6 +113,15 @@ class Reporter:
         images = await self.inventory.images()
         return None if images is None else encode(images)
 
+    async def _idle_manifests(self) -> Container[Digest]:
+        if self._parts.pull_space is None:
+            return ()
+        watch = self._parts.pull_space.keeper.use
+        with trio.move_on_after(USE_TIMEOUT):
+            await watch.renew_if_old()
+        use = watch.known(may_be_old=True)
+        return use.manifests - use.used_manifests
+
     def _pulls(self) -> tuple[PullProgress, ...]:
         return pull_progress(self._parts.ledger, self._parts.config.content_filter, trio.current_time())
 
@@ -103,12 +130,29 @@ class Reporter:
         return bool(zone) and member is not None and member.record.zone not in {"", zone}
 
 
-def make_cluster_view(parts: Parts, reporter: Reporter) -> ClusterView:
+async def _puller_report(parts: Parts, use: MirrorUse | None) -> bytes:
+    if use is None:
+        return encode(PullerReport())
+    gaps = await use.cover_gaps()
+    for registry in parts.resolver.report.undetectable():
+        gaps[registry] = [*gaps.get(registry, gaps[DEFAULT_FOLDER]), CoverGap.UNDETECTED]
+    codes = {
+        without_surrogates(name): tuple({gap.value: None for gap in found}) for name, found in gaps.items()
+    }
+    return encode(PullerReport(platform_name(parts.resolver.catalog.platform), codes))
+
+
+def make_cluster_view(parts: Parts, reporter: Reporter, use: MirrorUse | None) -> ClusterView:
     collector = Collector(
         parts.config.node_name,
         parts.peer_client,
         parts.peer_server,
-        {STATUS_PATH: reporter.status, CHECKUP_PATH: reporter.checkup, IMAGES_PATH: reporter.images},
+        {
+            STATUS_PATH: reporter.status,
+            CHECKUP_PATH: reporter.checkup,
+            IMAGES_PATH: reporter.images,
+            PULLER_PATH: partial(_puller_report, parts, use),
+        },
     )
     return ClusterView(
         parts.config,
@@ -117,11 +161,3 @@ def make_cluster_view(parts: Parts, reporter: Reporter) -> ClusterView:
         find_seeds=parts.seeds,
         is_removed=parts.gossip.roster.is_removed,
     )
-
-
-def reported_finding(finding: Finding) -> ReportedFinding:
-    if finding.level is Level.OK:
-        return ReportedFinding(finding.check.value, finding.level.value)
-    remedy = with_chart_values(finding.remedy, problem=finding.summary)
-    cause, summary, remedy = map(without_surrogates, (finding.cause, finding.summary, remedy))
-    return ReportedFinding(finding.check.value, finding.level.value, cause, summary, remedy, finding.about)

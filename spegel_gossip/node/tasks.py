@@ -43,6 +43,7 @@ DIAGNOSTIC_TASKS: Final = {
     "early-pulls": Task("counts the pulls from before the mirror ran"),
     "mirror-use": Task("checks that containerd uses the mirror"),
     "missing-layers": Task("looks for base layers that no node has"),
+    "cover": Task("looks for images without outage cover"),
     "traffic": Task("saves and shares traffic totals"),
     "cluster-view": Task("reports on the whole cluster"),
     "speed": Task("exports how fast peers are beside the registry"),

@@ -18,6 +18,7 @@ from simulation import scenario as values
 from simulation.aged_oracle import judge_aged
 from simulation.aged_story import draw_aged
 from simulation.budget import objections
+from simulation.cover import draw_cover, predictions
 from simulation.draw import FAR_CHANCE, SITES_CHANCE, draw
 from simulation.faults import slow_nodes
 from simulation.mutations import MUTATIONS
@@ -40,6 +41,7 @@ def main():
     kinds = parser.add_mutually_exclusive_group()
     kinds.add_argument("--aged", action="store_true", help="draw the story of a cluster that grows old")
     kinds.add_argument("--warming", action="store_true", help="draw a rollout among nodes that warm images")
+    kinds.add_argument("--cover", action="store_true", help="compare `images` with the pulls in an outage")
     parser.add_argument(
         "--sites",
         type=float,
@@ -61,6 +63,8 @@ def main():
         options.draw, options.judge = draw_warming, judge_warming
     if options.mutate:
         MUTATIONS[options.mutate]().start()
+    if options.cover:
+        return _check_cover(itertools.chain.from_iterable(map(_seeds, options.cases)))
     if len(options.cases) == 1 and options.cases[0].isdigit():
         return _show(options.draw(int(options.cases[0])), options)
     if options.cases[0].endswith(".py"):
@@ -71,6 +75,21 @@ def main():
 def _seeds(text):
     first, _, last = text.partition("-")
     return range(int(first), int(last or first) + 1)
+
+
+def _check_cover(seeds):
+    counts, has_failed = Counter(), False
+    for seed in seeds:
+        for one in predictions(draw_cover(seed)):
+            counts[one.cover, one.cause] += 1
+            has_failed |= one.is_false_promise
+            if one.is_false_promise or one.is_false_alarm:
+                print(
+                    f"seed {seed}: false {'promise' if one.is_false_promise else 'alarm'}: {one}", flush=True
+                )
+    for (cover, cause), count in sorted(counts.items()):
+        print(f"{count:5}  {cover} {cause}")
+    return has_failed
 
 
 def _load(path, *names):

@@ -369,6 +369,14 @@ class Inspect(_Value):
 
 
 @value
+class ListImages(_Value):
+    """`spegel-gossip images` runs on a node."""
+
+    at: float
+    node: int
+
+
+@value
 class Scenario(_Value):
     nodes: tuple[Node, ...]
     images: tuple[Image, ...]

@@ -5,10 +5,10 @@ import json
 import msgspec
 from msgspec.structs import replace
 
+from spegel_gossip.diagnostics.cluster.reports import reported_finding
 from spegel_gossip.interfaces.messages import encode
 from spegel_gossip.interfaces.pulling import PullProblem
 from spegel_gossip.interfaces.spares import Image
-from spegel_gossip.node.cluster_view import reported_finding
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import parse_config_platform_untrusted, parse_manifest_untrusted

@@ -20,6 +20,7 @@ CHECKUP_PATH: Final = "/report/checkup"
 """Like `STATUS_PATH`, but the member reruns its health checks before it responds."""
 
 IMAGES_PATH: Final = "/report/images"
+PULLER_PATH: Final = "/report/puller"
 
 IDENTIFY_PATH: Final = "/gossip/identify"
 """The path requested to learn which member listens at an address.

@@ -9,8 +9,16 @@ from typing import Final
 from msgspec.structs import replace
 
 from spegel_gossip.diagnostics.cluster.collector import MissingReports
-from spegel_gossip.diagnostics.cluster.reports import ReportedFinding, StatusReport
-from spegel_gossip.diagnostics.cluster.shapes import CheckShape, HealthShape, ProblemShape, SpeedShape
+from spegel_gossip.diagnostics.cluster.reports import ReportedFinding, StatusReport, reported_finding
+from spegel_gossip.diagnostics.cluster.shapes import (
+    CatalogShape,
+    CheckShape,
+    HealthShape,
+    ProblemShape,
+    SpeedShape,
+)
+from spegel_gossip.diagnostics.cover import CoverGap, outage_findings
+from spegel_gossip.oci.reference import Reference
 from spegel_gossip.util.chart_values import with_chart_values
 from spegel_gossip.util.findings import DOCS, Check, format_count, format_names
 
@@ -50,9 +58,12 @@ class HealthSummary:
 
         self._without_kept_layers: list[str] = []
         self._with_unpinned_imports: list[str] = []
+        self._registries_down: set[str] = set()
+        self._catalog: CatalogShape | None = None
 
     def add_report(self, node: str, report: StatusReport) -> None:
         self.add(node, report.findings)
+        self._registries_down.update(report.registries_down)
         if not report.may_keep_layers:
             self._without_kept_layers.append(node)
         if report.has_unpinned_import:
@@ -65,6 +76,9 @@ class HealthSummary:
                 self._deaths[node] = finding
             else:
                 self._record(node, finding)
+
+    def add_images(self, catalog: CatalogShape) -> None:
+        self._catalog = catalog
 
     def add_new_nodes(self, reports: Mapping[str, StatusReport]) -> None:
         """Warn if new nodes pulled much before their mirrors ran, and more than peers sent them since."""
@@ -106,6 +120,8 @@ class HealthSummary:
             for name, one in (*unreachable, *_not_joined(seed_check, node))
         ]
         self._add_absences(absences, seed_check.removed)
+        if self._catalog is not None:
+            self._add_cover(node, self._catalog)
         if unchecked:
             self.add(node, [_out_of_time(len(unchecked), len(versions))])
         for name, version in versions.items():
@@ -118,7 +134,7 @@ class HealthSummary:
         problems.sort(
             key=lambda problem: (-_SEVERITY[problem["level"]], -len(problem["nodes"]), problem["title"])
         )
-        return {
+        health: HealthShape = {
             "cluster": cluster,
             "node": node,
             "level": _worst(problem["level"] for problem in problems),
@@ -135,6 +151,18 @@ class HealthSummary:
             "without_kept_layers": sorted(self._without_kept_layers),
             "with_unpinned_imports": sorted(self._with_unpinned_imports),
         }
+        if self._catalog is not None:
+            health["images"] = self._catalog["overall"]
+        return health
+
+    def _add_cover(self, node: str, catalog: CatalogShape) -> None:
+        """Replace the members' warnings about an outage, each of which knows only that member's images."""
+        rows = (row for row in catalog["images"] if row["in_use"] and row["cause"])
+        used = {Reference.parse(row["name"]): CoverGap.of_code(row["cause"]) for row in rows}
+        for finding in map(reported_finding, outage_findings(used, self._registries_down)):
+            members = self._groups.pop((finding.check, finding.level, finding.cause), None)
+            for member in members or [node]:
+                self._record(member, finding)
 
     def _add_absences(self, findings: Iterable[tuple[str, ReportedFinding]], removed: frozenset[str]) -> None:
         """Add findings about whether nodes respond. Dead members are one problem, at its worst level."""

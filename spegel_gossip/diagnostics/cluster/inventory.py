@@ -1,6 +1,7 @@
-"""Lists this node's images with their sizes and platforms. Manifests are read only on request."""
+"""Lists this node's images with their sizes, platforms and cover. Manifests are read only on request."""
 
-from collections.abc import Callable, Iterable
+import sys
+from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import Final
@@ -8,6 +9,7 @@ from typing import Final
 import trio
 
 from spegel_gossip.diagnostics.cluster.reports import ReportedImage
+from spegel_gossip.diagnostics.cover import CoverGap, Forecast, HeldImage
 from spegel_gossip.interfaces.content import (
     ContentEvent,
     ContentStore,
@@ -28,7 +30,6 @@ from spegel_gossip.oci.manifest import (
 )
 from spegel_gossip.oci.platforms import normalize
 from spegel_gossip.oci.reference import Reference, repository_of
-from spegel_gossip.oci.resolve_policy import ResolvePolicy
 from spegel_gossip.oci.walk import all_entries, image_entries
 from spegel_gossip.util.concurrency import map_concurrently
 
@@ -48,8 +49,21 @@ class _Contents:
     size: int = 0
     is_complete: bool = False
     platforms: tuple[str, ...] = ()
+    other_platforms: tuple[str, ...] = ()
+    manifests: tuple[Digest, ...] = ()
     present: list[Digest] = field(default_factory=list)
     absent: list[Digest] = field(default_factory=list)
+
+
+type Forecasts = Callable[[Sequence[HeldImage]], Awaitable[list[Forecast] | None]]
+
+
+async def _no_forecasts(images: Sequence[HeldImage]) -> list[Forecast]:
+    return [Forecast(CoverGap.UNASSESSED)] * len(images)
+
+
+async def _no_manifests() -> Container[Digest]:
+    return ()
 
 
 class ImageInventory:
@@ -59,17 +73,17 @@ class ImageInventory:
         filters: ContentFilter,
         spares: Callable[[], Iterable[Image]] = tuple,
         current: Callable[[Reference, Digest], tuple[Digest, int]] = lambda _name, digest: (digest, 0),
-        uncovered_by: Callable[[Reference, Digest], ResolvePolicy | None] = lambda _name, _digest: None,
-        is_unshared_import: Callable[[Reference], bool] = lambda _name: False,
+        forecast: Forecasts = _no_forecasts,
+        idle_manifests: Callable[[], Awaitable[Container[Digest]]] = _no_manifests,
     ) -> None:
         """`spares` returns more images to list, each of which may be another version of a local tag.
 
         `current` returns the digest that a local image's tag means now, and the version of that knowledge.
-        `uncovered_by` returns the policy that denies an image outage cover, if any.
+        `idle_manifests` returns the manifests that no container is known to use.
         """
         self._current = current
-        self._uncovered_by = uncovered_by
-        self._is_unshared_import = is_unshared_import
+        self._forecast = forecast
+        self._idle_manifests = idle_manifests
         self._store = store
         self._filters = filters
         self._targets: dict[Reference, Digest] = {}
@@ -82,8 +96,11 @@ class ImageInventory:
         if isinstance(event, ImageChanged):
             self._targets[event.name] = event.digest
 
-    async def images(self) -> list[ReportedImage] | None:
-        """Return the local images that the filters allow, or None if `READ_TIMEOUT` passes first."""
+    async def images(self, *, with_use: bool = True) -> list[ReportedImage] | None:
+        """Return the local images that the filters allow, or None if that needs another call.
+
+        Without `with_use`, containerd is not asked for its containers, and every image counts as in use.
+        """
         listed = self._listed()
         known, unread = {}, []
         for number, digest in enumerate({digest for _, digest in listed}):
@@ -104,9 +121,15 @@ class ImageInventory:
         if any(digest not in known for digest in unread):
             return None
         warm = {(image.name, image.root.digest) for image in self.spares() if image.is_warm}
+        held = [HeldImage(name, digest, known[digest].manifests) for name, digest in listed]
+        if (forecasts := await self._forecast(held)) is None:
+            return None
+        idle = await self._idle_manifests() if with_use else ()
         return [
-            self._report(name, digest, known[digest], is_warm=(name, digest) in warm)
-            for name, digest in listed
+            self._report(
+                image, known[image.digest], forecast, idle, is_warm=(image.name, image.digest) in warm
+            )
+            for image, forecast in zip(held, forecasts, strict=True)
         ]
 
     def used(self) -> list[tuple[Reference, Digest]]:
@@ -115,10 +138,16 @@ class ImageInventory:
         return [image for image in self._listed() if image not in spares]
 
     def _report(
-        self, name: Reference, digest: Digest, contents: _Contents, *, is_warm: bool
+        self,
+        image: HeldImage,
+        contents: _Contents,
+        forecast: Forecast,
+        idle: Container[Digest],
+        *,
+        is_warm: bool,
     ) -> ReportedImage:
+        name, digest, gap = image.name, image.digest, forecast.gap
         current, version = self._current(name, digest) if name.tag else (digest, 0)
-        uncovered_by = self._uncovered_by(name, digest)
         return ReportedImage(
             repository_of(name),
             name.tag or "",
@@ -129,9 +158,14 @@ class ImageInventory:
             is_warm,
             moved_to="" if current == digest else str(current),
             tag_version=version,
-            lacks_login=uncovered_by is ResolvePolicy.LOGIN,
-            is_private=uncovered_by is ResolvePolicy.PUBLIC,
-            is_unshared_import=self._is_unshared_import(name),
+            lacks_login=gap is CoverGap.NO_LOGIN,
+            is_private=gap in {CoverGap.PRIVATE, CoverGap.UNSURVEYED},
+            is_unshared_import=gap is CoverGap.IMPORT,
+            gap=gap.value,
+            needs_outage=forecast.needs_outage,
+            needs_key=forecast.needs_key,
+            is_in_use=not any(manifest in idle for manifest in contents.manifests),
+            other_platforms=contents.other_platforms,
         )
 
     def _listed(self) -> list[tuple[Reference, Digest]]:
@@ -153,10 +187,14 @@ class ImageInventory:
 
     async def _read(self, root: Digest) -> _Contents:
         contents = _Contents()
-        for visit in await walk_local(self._store, root, image_entries):
+        visits = await walk_local(self._store, root, image_entries)
+        for visit in visits:
             (contents.absent if visit.manifest is None else contents.present).append(visit.digest)
             if visit.manifest is not None and not all_entries(visit.manifest):
                 await self._add_platform(contents, visit.manifest, visit.platform)
+        contents.manifests = tuple(visit.digest for visit in visits if visit.manifest is not None)
+        listed = {sys.intern(platform_name(visit.platform)) for visit in visits if visit.platform}
+        contents.other_platforms = tuple(sorted(listed.difference(contents.platforms)))
         return contents
 
     async def _add_platform(self, contents: _Contents, manifest: Manifest, platform: Platform | None) -> None:
@@ -171,7 +209,7 @@ class ImageInventory:
         contents.size = max(contents.size, size) if contents.is_complete else size
         contents.is_complete = True
         if platform := platform or await self._platform_in_config(manifest):
-            contents.platforms = tuple(sorted({*contents.platforms, _platform_name(platform)}))
+            contents.platforms = tuple(sorted({*contents.platforms, platform_name(platform)}))
 
     async def _platform_in_config(self, manifest: Manifest) -> Platform | None:
         if manifest.kind is not ManifestKind.IMAGE or manifest.config is None:
@@ -181,7 +219,7 @@ class ImageInventory:
         )
 
 
-def _platform_name(platform: Platform) -> str:
+def platform_name(platform: Platform) -> str:
     """Return the canonical name without a default variant: linux/arm64, not linux/aarch64/v8."""
     platform = normalize(platform)
     plain = Platform(platform.os, platform.architecture)

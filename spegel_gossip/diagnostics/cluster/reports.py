@@ -4,6 +4,9 @@ from msgspec.structs import force_setattr
 
 from spegel_gossip.interfaces.messages import Unsigned, WireStruct, decode_untrusted
 from spegel_gossip.ledger.downloads import REGISTRY
+from spegel_gossip.util.chart_values import with_chart_values
+from spegel_gossip.util.findings import Finding, Level
+from spegel_gossip.util.strings import without_surrogates
 
 
 class ReportedFinding(WireStruct, frozen=True):
@@ -128,7 +131,7 @@ class StatusReport(WireStruct, frozen=True):
     """The recent pulls of other nodes that can no longer report them, each after its node's name."""
 
     probe_age_ms: Unsigned | None = None
-    """The time since the member last probed a registry."""
+    """The time since a registry last answered the member's probe."""
 
     early_bytes: Unsigned = 0
     """The part of `registry_bytes` that a recently added node pulled before its mirror ran."""
@@ -137,6 +140,9 @@ class StatusReport(WireStruct, frozen=True):
     """False if the mirror keeps no layers and will keep none, as where containerd does not discard them."""
 
     has_unpinned_import: bool = False
+
+    registries_failing: tuple[str, ...] = ()
+    """The registries whose latest probe has failed, apart from `registries_down`."""
 
 
 class ReportedImage(WireStruct, frozen=True):
@@ -163,13 +169,43 @@ class ReportedImage(WireStruct, frozen=True):
     """How recent the node's knowledge of the tag is. The highest version in the cluster decides."""
 
     lacks_login: bool = False
-    """Whether the image has the policy `login`, and the node knows no login that has pulled it."""
-
     is_private: bool = False
-    """Whether the image has the policy `public`, and the node knows of no guest that has got it."""
-
     is_unshared_import: bool = False
-    """Whether the tag was imported or retagged, and the policy does not let other nodes pull it."""
+    """Release 0.19.0 sends and reads these three instead of `gap`."""
+
+    gap: str = ""
+    """The `CoverGap` that the node predicts. The next two fields are those of its `Forecast`."""
+
+    needs_outage: bool = False
+    needs_key: bool = False
+
+    is_in_use: bool = True
+    """Whether a container on the node uses the image, or the node cannot tell."""
+
+    other_platforms: tuple[str, ...] = ()
+    """The platforms that the image has besides `platforms`."""
+
+    @property
+    def name(self) -> str:
+        return f"{self.repository}:{self.tag}" if self.tag else f"{self.repository}@{self.digest}"
+
+
+class PullerReport(WireStruct, frozen=True):
+    """What decides whether a node's own pods get the images that have outage cover."""
+
+    platform: str = ""
+    """Empty if the node serves an image layout, and so has no pods."""
+
+    gaps: dict[str, tuple[str, ...]] = {}  # noqa: RUF012 - msgspec copies it
+    """The codes of the node's `CoverGap`s by registry. `_default` stands for all other registries."""
+
+
+def reported_finding(finding: Finding) -> ReportedFinding:
+    if finding.level is Level.OK:
+        return ReportedFinding(finding.check.value, finding.level.value)
+    remedy = with_chart_values(finding.remedy, problem=finding.summary)
+    cause, summary, remedy = map(without_surrogates, (finding.cause, finding.summary, remedy))
+    return ReportedFinding(finding.check.value, finding.level.value, cause, summary, remedy, finding.about)
 
 
 def milliseconds(seconds: float) -> int:
@@ -182,3 +218,7 @@ def decode_status_untrusted(data: bytes) -> StatusReport:
 
 def decode_images_untrusted(data: bytes) -> list[ReportedImage]:
     return decode_untrusted(data, list[ReportedImage], what="image list")
+
+
+def decode_puller_untrusted(data: bytes) -> PullerReport:
+    return decode_untrusted(data, PullerReport, what="report on pulls")

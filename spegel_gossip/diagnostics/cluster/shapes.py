@@ -3,7 +3,7 @@
 docs/reference/json.md is generated from these classes, so their docstrings are written for operators.
 """
 
-from typing import TypedDict
+from typing import NotRequired, TypedDict
 
 
 class ProblemShape(TypedDict):
@@ -61,6 +61,18 @@ class SpeedShape(TypedDict):
     """The pulls that found most of their bytes on the node, in a warm image or a spare copy."""
 
 
+class ImageTotalsShape(TypedDict):
+    """The numbers of all images in the cluster, whatever the request selects."""
+
+    total: int
+    in_use: int
+    uncovered: int
+    uncovered_in_use: int
+    unknown: int
+    unknown_in_use: int
+    single_copies: int
+
+
 class HealthShape(TypedDict):
     """The merged health check results of all members."""
 
@@ -105,6 +117,9 @@ class HealthShape(TypedDict):
     with_unpinned_imports: list[str]
     """The members with an image that the kubelet may remove, and that no pull can restore."""
 
+    images: NotRequired[ImageTotalsShape]
+    """Only `doctor --cluster` counts the images."""
+
 
 class ClusterImageShape(TypedDict):
     """An image, and its copies in the cluster."""
@@ -128,7 +143,7 @@ class ClusterImageShape(TypedDict):
     """Some of the nodes that hold the image."""
 
     risk: str
-    """Why the image is at risk, or empty."""
+    """`reason` if the image is not known to have cover, and otherwise `shortfall`."""
 
     warm: int
     """The number of nodes that have unpacked the image ahead of a pull."""
@@ -136,9 +151,36 @@ class ClusterImageShape(TypedDict):
     needs_policy: bool
     """Whether the image is an import that some node lacks, and that its resolve policy does not share."""
 
+    cover: str
+    """Which pods on other nodes get it in an outage: `covered`, `logins`, `partial`, `none` or `unknown`.
+
+    `logins` means the pods whose pull secret has pulled the image, and `partial` the pods on only some nodes.
+    """
+
+    cause: str
+    """A code for `reason`, such as `private`, `no-login`, `import` or `incomplete`."""
+
+    reason: str
+    """Why `cover` is not `covered`, or empty."""
+
+    remedy: str
+    """What would give the image cover, or empty."""
+
+    in_use: bool
+    """Whether a container uses the image. It is also true if a node that holds the image cannot tell."""
+
+    shortfall: str
+    """The copies that the image lacks, such as `single copy` or `1 of 2 copies`, or empty."""
+
+    single_copy: bool
+    """Whether only one node has the image for some platform, so that its cover ends with that node."""
+
+    moved_to: str
+    """The digest that the tag means now, if that is not `digest`. `cover` is then that of the new image."""
+
 
 class CatalogShape(TypedDict):
-    """The images in the cluster and their numbers of copies."""
+    """The images in the cluster, with their outage cover and their numbers of copies."""
 
     images: list[ClusterImageShape]
     total: int
@@ -146,6 +188,19 @@ class CatalogShape(TypedDict):
 
     at_risk: int
     """Number of matching images whose `risk` is not empty."""
+
+    uncovered: int
+    """Number of matching images whose `cover` is `none` or `partial`."""
+
+    unknown: int
+    """Number of matching images whose `cover` is `unknown`."""
+
+    single_copies: int
+    in_use: int
+    overall: ImageTotalsShape
+
+    offset: int
+    """Number of matching images that come before `images`. Only the status page gets the list in parts."""
 
     members: int
     missing: dict[str, str]
@@ -272,8 +327,11 @@ class OverviewShape(TypedDict):
     registries_down: dict[str, int]
     """For each registry that is reported as down, the number of members that report it."""
 
+    registries_failing: dict[str, int]
+    """The same for the other registries whose latest probe has failed, such as those that never responded."""
+
     probe_age_s: float | None
-    """The time since a member last probed a registry, or null if none has. Only pulls cause probes."""
+    """The time since a registry last answered a probe, or null if none has. Only pulls cause probes."""
 
     rollouts: list[RolloutShape]
     """The recent pulls in the cluster, grouped by name and digest. `?rollouts=N` asks for more than six."""

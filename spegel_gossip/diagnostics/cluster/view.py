@@ -5,7 +5,6 @@ status port share one rate-limited poll. Without such demand, only the first mem
 the verdict on speed. A poll that runs out of time returns what it has, and says so.
 """
 
-import heapq
 import re
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -16,17 +15,29 @@ import trio
 
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.admin.server import ArgumentError
-from spegel_gossip.diagnostics.cluster.catalog import ClusterCatalog, select
-from spegel_gossip.diagnostics.cluster.collector import CHECKUP_PATH, IMAGES_PATH, STATUS_PATH, Collector
+from spegel_gossip.diagnostics.cluster.catalog import ClusterCatalog, lacks_cover, select, totals
+from spegel_gossip.diagnostics.cluster.collector import (
+    CHECKUP_PATH,
+    IMAGES_PATH,
+    PULLER_PATH,
+    STATUS_PATH,
+    Collector,
+)
 from spegel_gossip.diagnostics.cluster.health import HealthSummary, SeedCheck
 from spegel_gossip.diagnostics.cluster.recent_pulls import RecentPulls
 from spegel_gossip.diagnostics.cluster.reports import (
     StatusReport,
     decode_images_untrusted,
+    decode_puller_untrusted,
     decode_status_untrusted,
 )
 from spegel_gossip.diagnostics.cluster.rollouts import Rollouts
-from spegel_gossip.diagnostics.cluster.shapes import CatalogShape, HealthShape, OverviewShape
+from spegel_gossip.diagnostics.cluster.shapes import (
+    CatalogShape,
+    ClusterImageShape,
+    HealthShape,
+    OverviewShape,
+)
 from spegel_gossip.diagnostics.cluster.shared_poll import BACKGROUND_TIMEOUT, SharedPoll
 from spegel_gossip.diagnostics.cluster.speed import ClusterPulls, export_time_ratios, speed
 from spegel_gossip.diagnostics.cluster.traffic import ClusterTraffic
@@ -57,8 +68,10 @@ Kubernetes keeps the pod of a deleted Node for about a minute, and DNS caches it
 """
 
 DEFAULT_ROLLOUTS: Final = 6
-MAX_PAGE_IMAGES: Final = 25
-MAX_PATTERN_LENGTH: Final = 512
+PAGE_IMAGES: Final = 25
+MAX_PAGE_IMAGES: Final = 500
+"""The status page gets `PAGE_IMAGES` rows unless it asks for more. At the limit, it must ask again."""
+
 ROWS_PER_TURN: Final = 256
 
 
@@ -101,30 +114,26 @@ class ClusterView:
         return await self._checkup.get()
 
     async def images(self, query: Mapping[str, str]) -> CatalogShape:
-        """List the cluster's images, filtered by the query parameters `node`, `pattern` and `at_risk`."""
+        """List the cluster's images, or those of the member `node`. `select` has the other parameters."""
         if "node" in query:
             catalog = await self._poll_images(trio.current_time() + COMMAND_TIMEOUT, query["node"])
         else:
             catalog = await self._listing.get()
-        return select(catalog, query.get("pattern", ""), only_at_risk="at_risk" in query)
+        return select(catalog, query)
 
     async def page_overview(self, query: Mapping[str, str]) -> OverviewShape:
         """The query parameter `rollouts` says how many roll-outs to list."""
-        wanted = query.get("rollouts", str(DEFAULT_ROLLOUTS))
-        if not re.fullmatch(r"[0-9]{1,9}", wanted):
-            raise ArgumentError("rollouts must be a whole number, such as 20")
+        wanted = _count_in(query, "rollouts", DEFAULT_ROLLOUTS)
         overview, rollouts = await self._overview.get()
-        shown = await rollouts.first(int(wanted))
+        shown = await rollouts.first(wanted)
         return {**overview, "rollouts": shown, "more": rollouts.count - len(shown)}
 
     async def page_images(self, query: Mapping[str, str]) -> CatalogShape:
-        """Return up to `MAX_PAGE_IMAGES` images for the status page, those with too few copies first."""
-        catalog = select(await self._catalog.get(), query.get("pattern", "")[:MAX_PATTERN_LENGTH])
-        catalog["images"] = heapq.nsmallest(
-            MAX_PAGE_IMAGES,
-            catalog["images"],
-            key=lambda image: (image["copies"] >= image["wanted"], not image["risk"]),
-        )
+        """Return `limit` images from `offset` on, those without cover or with too few copies first."""
+        catalog = select(await self._catalog.get(), query)
+        offset = catalog["offset"] = _count_in(query, "offset", 0)
+        limit = min(_count_in(query, "limit", PAGE_IMAGES), MAX_PAGE_IMAGES)
+        catalog["images"] = sorted(catalog["images"], key=_urgency)[offset : offset + limit]
         return catalog
 
     async def full_digest(self, short: str) -> str:
@@ -149,7 +158,9 @@ class ClusterView:
         return SLOW_POLL_FACTOR * self._interval()
 
     async def _poll_checkup(self, deadline: float) -> HealthShape:
-        health, _ = await self._poll_status(CHECKUP_PATH, deadline, partial(self._check_seeds, deadline))
+        health, _ = await self._poll_status(
+            CHECKUP_PATH, deadline, partial(self._check_seeds, deadline), has_images=True
+        )
         return health
 
     async def _poll_status(
@@ -158,6 +169,8 @@ class ClusterView:
         deadline: float,
         check_seeds: Callable[[], Awaitable[SeedCheck]],
         on_report: Callable[[str, StatusReport], None] = lambda _node, _report: None,
+        *,
+        has_images: bool = False,
     ) -> tuple[HealthShape, ClusterTraffic]:
         """Merge each report as it arrives, because all of them together would not fit in memory."""
         live, summary, seed_check = self._live(), HealthSummary(), SeedCheck()
@@ -178,8 +191,13 @@ class ClusterView:
             nonlocal seed_check
             seed_check = await check_seeds()
 
+        async def add_images() -> None:
+            summary.add_images(await self._poll_images(deadline))
+
         async with trio.open_nursery() as nursery:
             nursery.start_soon(compare_seeds)
+            if has_images:
+                nursery.start_soon(add_images)
             gaps = await self._collector.collect(list(map(Peer.of, live)), path, accept, deadline=deadline)
         summary.add_new_nodes(new_nodes)
         _, saved, _ = traffic.totals()
@@ -209,13 +227,15 @@ class ClusterView:
         return pulls
 
     async def _poll_overview(self, deadline: float) -> tuple[OverviewShape, Rollouts]:
-        pulls, down, probe_ages = RecentPulls(), Counter[str](), []
+        pulls, probe_ages = RecentPulls(), []
+        down, failing = Counter[str](), Counter[str]()
         silent = {detail.member.name for detail in self._live()}
 
         def on_report(node: str, report: StatusReport) -> None:
             silent.discard(node)
             pulls.add(node, report)
             down.update(report.registries_down)
+            failing.update(report.registries_failing)
             if report.probe_age_ms is not None:
                 probe_ages.append(report.probe_age_ms / 1000)
 
@@ -229,6 +249,9 @@ class ClusterView:
             "cross_zone": cross_zone,
             "zoneless": sum(not zone for zone in zones.values()),
             "registries_down": dict(sorted(down.items())),
+            "registries_failing": {
+                name: count for name, count in sorted(failing.items()) if name not in down
+            },
             "probe_age_s": min(probe_ages, default=None),
             "rollouts": [],
             "more": pulls.count,
@@ -242,17 +265,33 @@ class ClusterView:
         def accept(peer: Peer, data: bytes) -> None:
             catalog.add(decode_images_untrusted(data), node=peer.name, zone=peer.zone)
 
-        gaps = await self._collector.collect(peers, IMAGES_PATH, accept, deadline=deadline)
+        def accept_puller(peer: Peer, data: bytes) -> None:
+            catalog.add_puller(decode_puller_untrusted(data), node=peer.name)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(
+                partial(self._collector.collect, peers, PULLER_PATH, accept_puller, deadline=deadline)
+            )
+            gaps = await self._collector.collect(peers, IMAGES_PATH, accept, deadline=deadline)
+        missing = gaps.failed | dict.fromkeys(gaps.unchecked, "the poll ran out of time")
         rows = []
-        for row in catalog.rows(self._config.content_filter, self._config.copies_wanted):
+        for row in catalog.rows(
+            self._config.content_filter, self._config.copies_wanted, is_partial=bool(missing)
+        ):
             rows.append(row)
             if len(rows) % ROWS_PER_TURN == 0:
                 await trio.lowlevel.checkpoint()
-        missing = gaps.failed | dict.fromkeys(gaps.unchecked, "the poll ran out of time")
+        overall = totals(rows)
         return {
             "images": sorted(rows, key=lambda row: (row["name"], row["digest"])),
             "total": len(rows),
             "at_risk": sum(bool(row["risk"]) for row in rows),
+            "uncovered": overall["uncovered"],
+            "unknown": overall["unknown"],
+            "single_copies": overall["single_copies"],
+            "in_use": overall["in_use"],
+            "overall": overall,
+            "offset": 0,
             "members": len(peers),
             "missing": dict(sorted(missing.items())),
             "truncated": catalog.is_truncated,
@@ -294,3 +333,14 @@ class ClusterView:
             lists_all_nodes=self._config.discovers_all_nodes,
             removed=frozenset(detail.member.name for detail in members if self._is_removed(detail.member)),
         )
+
+
+def _urgency(image: ClusterImageShape) -> tuple[bool, ...]:
+    return not lacks_cover(image), image["copies"] >= image["wanted"], not image["risk"], not image["in_use"]
+
+
+def _count_in(query: Mapping[str, str], key: str, default: int) -> int:
+    text = query.get(key, str(default))
+    if not re.fullmatch("[0-9]{1,9}", text):
+        raise ArgumentError(f"{key} must be a whole number, such as {default}")
+    return int(text)

@@ -81,9 +81,37 @@ class RegistryReporter:
     def has_unknown_issuer(self, registry: str) -> bool:
         return self._probes.latest_result(registry).has_unknown_issuer
 
+    def failing(self) -> list[str]:
+        """Return the registries whose latest probe has failed, but that are not considered down."""
+        failed = (run.name for _, run in self._unrecovered() if run.result.outcome.is_failure)
+        return [name.registry for name in failed if not self.outage_of(_whole(name))]
+
+    def is_out(self, name: Reference) -> bool:
+        """Return whether a name's registry is down, or fails although the cluster has pulled from it."""
+        return bool(self.outage_of(_whole(name))) or name.registry in self._failing_sources()
+
+    def has_outage(self) -> bool:
+        """Return whether probes have shown that some registry `is_out`."""
+        return bool(self.considered_down() or self._failing_sources())
+
+    def _failing_sources(self) -> list[str]:
+        """Leave out the registries of an air gap."""
+        return [name for name in self.failing() if self._probes.registries[name].has_pulled_images]
+
+    def undetectable(self) -> list[str]:
+        """Return the registries whose outage this node would not detect, although other nodes might."""
+        return [
+            registry
+            for registry, known in self._probes.registries.items()
+            if known.evidence.are_probes_blocked
+            or known.result.has_unknown_hosts
+            or any(one.opinion is Opinion.UNSURE for one in known.evidence.runs(trio.current_time()))
+        ]
+
     def last_probe_age(self) -> float | None:
-        """Return the seconds since a probe of any registry ended, or None if none has."""
-        ends = [known.latest.ended_at for known in self._probes.registries.values() if known.latest]
+        """Return the seconds since the latest probe of a registry succeeded, or None if none has."""
+        runs = (known.latest for known in self._probes.registries.values() if known.latest)
+        ends = [run.ended_at for run in runs if _has_succeeded(run)]
         return trio.current_time() - max(ends) if ends else None
 
     async def recheck(self) -> None:
@@ -253,6 +281,11 @@ class RegistryReporter:
 
     def _age(self, run: ProbeRun) -> float:
         return trio.current_time() - self._rechecks.get(run, run).ended_at
+
+
+def _has_succeeded(run: ProbeRun) -> bool:
+    enough = Contact.CONNECTED if run.kind is ProbeKind.CONNECT else Contact.RESPONDED
+    return run.result.contact >= enough and not run.result.outcome.is_failure
 
 
 def _whole(name: Reference) -> Reference:

@@ -36,7 +36,7 @@ def test_only_a_secret_that_has_had_an_image_gets_it_in_an_outage(lab, tokens):
         found = {row["name"]: row["risk"] for row in b.cli_json("images")["images"]}
         return found[before], found[name]
 
-    # An image counts as covered until its survey, and surveys take the newest image first.
+    # An image's cover is unknown until its survey, and surveys take the newest image first.
     wait_until(lambda: risks() == ("no known login", "single copy"), what="the older image's survey")
     assert "no outage cover: pull the image with the pod's secret" in b.cli("explain", before)
     lab.registry.stop()

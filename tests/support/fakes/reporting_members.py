@@ -9,8 +9,14 @@ import trio
 
 from fakes.swim_values import make_detail
 from spegel_gossip.config import NodeConfig
-from spegel_gossip.diagnostics.cluster.collector import CHECKUP_PATH, IMAGES_PATH, STATUS_PATH, Collector
-from spegel_gossip.diagnostics.cluster.reports import ReportedImage, StatusReport
+from spegel_gossip.diagnostics.cluster.collector import (
+    CHECKUP_PATH,
+    IMAGES_PATH,
+    PULLER_PATH,
+    STATUS_PATH,
+    Collector,
+)
+from spegel_gossip.diagnostics.cluster.reports import PullerReport, ReportedImage, StatusReport
 from spegel_gossip.diagnostics.cluster.view import ClusterView
 from spegel_gossip.interfaces.messages import encode
 from spegel_gossip.membership.gossip.roster import DiscoveryRoster
@@ -28,7 +34,9 @@ KEYRING = Keyring((bytes(range(32)),))
 def held_image(number, tag="v1", *, platform="linux/amd64", is_complete=True) -> ReportedImage:
     platforms = (platform,) if is_complete else ()
     name = f"registry.example/team/app-{number}"
-    return ReportedImage(name, tag, f"sha256:{number:064x}", 37_800_000, is_complete, platforms)
+    return ReportedImage(
+        name, tag, f"sha256:{number:064x}", 37_800_000, is_complete, platforms, gap="covered"
+    )
 
 
 @dataclass
@@ -53,6 +61,9 @@ class ReportingMember:
     async def report_images(self):
         self.requests += 1
         return self.images
+
+    async def report_puller(self):
+        return encode(PullerReport())
 
     def detail(self) -> MemberDetail:
         record = MemberRecord(
@@ -79,7 +90,7 @@ class ReportingMembers:
         server = PeerServer(listener, credentials, clock=time.time)
         member.client, member.server = client, server
         sources = dict.fromkeys((STATUS_PATH, CHECKUP_PATH), member.report_status)
-        sources[IMAGES_PATH] = member.report_images
+        sources |= {IMAGES_PATH: member.report_images, PULLER_PATH: member.report_puller}
         member.collector = Collector(name, client, server, sources if has_reports else {})
         if not is_frozen:
             await self._nursery.start(server.run)

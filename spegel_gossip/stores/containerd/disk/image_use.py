@@ -76,6 +76,10 @@ class ImageUseWatch:
     def expire(self) -> None:
         self._expires_at = -math.inf
 
+    async def renew_if_old(self) -> None:
+        if self._known is None or trio.current_time() >= self._expires_at:
+            await self.renew()
+
     async def renew(self) -> None:
         """Wait briefly for a new result. If CRI is slow or fails, fall back to containerd's own API.
 

@@ -5,6 +5,7 @@ from contextlib import ExitStack
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from fakes.reporting_members import ReportingMembers, held_image
 from fakes.timed_pulls import exported_ratio, slower_from_peers
@@ -212,10 +213,60 @@ async def test_ten_thousand_images_are_listed_and_searched(cluster, cli, monkeyp
 
     assert len((await cli("images"))[1].splitlines()) == 1 + 10_000
     _, row = (await cli("images", "APP-77:*"))[1].splitlines()
-    assert row.split()[-3:] == ["linux/amd64", "2", "east,west"]
+    assert row.split()[-4:] == ["linux/amd64", "2", "east,west", "covered"]
     _, row = (await cli("images", "--at-risk"))[1].splitlines()
     assert "app-9999:v1" in row
     assert row.endswith("single copy, on n1")
+
+
+def private_images(count, *, in_use):
+    return [replace(held_image(number), gap="private", is_in_use=number < in_use) for number in range(count)]
+
+
+async def test_the_page_reaches_every_image_without_cover(cluster):
+    cluster.members[0].images = encode([*map(held_image, range(30, 40)), *private_images(30, in_use=4)])
+    view = cluster.view()
+
+    pages = [await view.page_images({"uncovered": "1", "offset": offset}) for offset in ("0", "25")]
+
+    assert len({row["name"] for page in pages for row in page["images"]}) == pages[0]["uncovered"] == 30
+    assert [row["in_use"] for row in pages[0]["images"][:5]] == [True] * 4 + [False]
+    assert (await view.page_images({"pattern": "no such image"}))["overall"]["uncovered"] == 30
+    with pytest.raises(ValueError, match="offset must be a whole number"):
+        await view.page_images({"offset": "-1"})
+
+
+async def test_the_list_narrows_to_the_images_in_use_and_gives_the_remedy(cluster, cli):
+    cluster.members[0].images = encode([held_image(9), *private_images(3, in_use=1)])
+
+    _, out, err = await cli("images", "--in-use", "--uncovered")
+
+    _, row = out.splitlines()
+    assert "app-0:v1" in row
+    assert row.endswith("none   not public; single copy, on n1")
+    assert "1 image: 1 without outage cover, 1 with a single copy" in err
+    assert r"--resolve-policy '^registry\.example/=login'" in err
+
+
+@pytest.mark.parametrize("down", [(), ("other.example",), ("registry.example",)])
+async def test_doctor_counts_the_images_in_use_without_cover_and_warns_in_their_outage(cluster, cli, down):
+    cluster.members[0].images = encode([held_image(9), *private_images(3, in_use=2)])
+    await cluster.add("n2", status=encode(StatusReport(registries_down=down)))
+
+    _, out, _ = await cli("doctor", "--cluster")
+
+    assert "Images in use without outage cover: 2 of 3" in out
+    is_down = "registry.example" in down
+    assert ("no outage cover for 2 images in use" in " ".join(out.split())) == ("=fallback" in out) == is_down
+
+
+async def test_a_registry_whose_probes_only_fail_gets_no_all_clear(cluster):
+    await cluster.add("n2", status=encode(StatusReport(registries_failing=("a.test", "b.test"))))
+    await cluster.add("n3", status=encode(StatusReport(registries_down=("b.test",))))
+
+    overview = await cluster.view().page_overview({})
+
+    assert (overview["registries_failing"], overview["registries_down"]) == ({"a.test": 1}, {"b.test": 1})
 
 
 async def test_a_member_that_is_still_reading_manifests_is_asked_again(cluster, nursery):

@@ -7,6 +7,7 @@ from http import HTTPStatus
 import pytest
 import trio
 
+from fakes.forecasts import cover_gap
 from fakes.virtual_time import settle
 from integration.endpoint.resolve.mirrors import (
     INDEX,
@@ -152,7 +153,7 @@ async def test_only_the_registrys_response_to_a_guest_opens_an_image(guarded, lo
     await settle()
 
     assert [await Pod(guarded, one).is_served() for one in (None, "wrong")] == [is_open] * 2
-    assert (NAME in guarded.resolver.uncovered()) != is_open
+    assert await cover_gap(guarded.resolver, NAME, IMAGE.digest) == ("covered" if is_open else "no-login")
 
 
 async def test_containerds_own_login_earns_a_grant_for_itself_alone(guarded):
@@ -218,7 +219,10 @@ async def test_the_grants_of_release_0_10_count_only_for_a_secret(
 
     assert [await Pod(mirror, one).is_served() for one in (None, "right")] == served
     assert await mirror.resolver.grants.has_any(IMAGE) == bool(password)
-    assert (NAME in mirror.resolver.uncovered()) != any(served)
+    assert (
+        await cover_gap(mirror.resolver, NAME, IMAGE.digest)
+        == ["no-login", "known-logins", "covered"][sum(served)]
+    )
 
 
 async def test_use_keeps_a_grant_among_rotating_tokens_also_after_a_restart(start, tmp_path):

@@ -3,17 +3,23 @@ from msgspec.structs import replace
 
 from fakes.reporting_members import held_image
 from spegel_gossip.diagnostics.cluster.catalog import ClusterCatalog, select
+from spegel_gossip.diagnostics.cluster.reports import PullerReport
+from spegel_gossip.diagnostics.cover import CoverGap, remedy_for
 from spegel_gossip.oci.filters import ContentFilter
+from spegel_gossip.oci.reference import Reference
 
 AMD, ARM = held_image(1), held_image(1, platform="linux/arm64")
 
 
-def rows(*inventories, wanted=1, filters=()):
+def rows(*inventories, wanted=1, filters=(), pullers=(), is_partial=False):
     """Return the catalog of a cluster. Each inventory lists the images of one node."""
     catalog = ClusterCatalog()
+    for number, puller in enumerate(pullers):
+        catalog.add_puller(puller, node=f"n{number}")
     for number, images in enumerate(inventories):
         catalog.add(images, node=f"n{number}", zone="")
-    return sorted(catalog.rows(ContentFilter.make(filters), lambda _: wanted), key=lambda row: row["name"])
+    listed = catalog.rows(ContentFilter.make(filters), lambda _: wanted, is_partial=is_partial)
+    return sorted(listed, key=lambda row: row["name"])
 
 
 def test_each_node_is_one_copy_under_whichever_names_it_has():
@@ -67,7 +73,7 @@ TAGGED, UNTAGGED = held_image(1, "v1"), held_image(2, "")
     ],
 )
 def test_a_pattern_selects_the_images_whose_name_contains_it(pattern, found):
-    selected = select({"images": rows([TAGGED, UNTAGGED])}, pattern)
+    selected = select({"images": rows([TAGGED, UNTAGGED])}, {"pattern": pattern})
 
     assert [row["digest"] for row in selected["images"]] == [image.digest for image in found]
     assert selected["total"] == len(found)
@@ -93,3 +99,106 @@ def test_copies_are_no_cover_once_their_tag_has_moved(others, risk):
     listed = rows([old], [old], *([image] for image in others))
 
     assert [row["risk"] for row in listed if row["digest"] == AMD.digest] == [risk]
+
+
+def with_gap(gap, image=AMD, **fields):
+    return replace(image, gap=gap, **fields)
+
+
+@pytest.mark.parametrize(
+    ("copies", "cover", "cause"),
+    [
+        ([AMD, AMD], "covered", ""),
+        ([AMD, with_gap("private")], "none", "private"),
+        ([AMD, with_gap("survey-pending")], "unknown", "survey-pending"),
+        ([with_gap("known-logins")], "logins", "known-logins"),
+        ([with_gap("")], "unknown", "old-release"),
+        ([with_gap("from a later release")], "unknown", "old-release"),
+        ([with_gap(""), replace(AMD, is_complete=False)], "covered", ""),
+        ([AMD, with_gap("unassessed", is_warm=True)], "covered", ""),
+        ([AMD, with_gap("layout-tag")], "covered", ""),
+        ([with_gap("private", is_complete=False)], "none", "incomplete"),
+    ],
+)
+def test_the_worst_forecast_of_the_holders_counts(copies, cover, cause):
+    (row,) = rows(*([copy] for copy in copies))
+
+    assert (row["cover"], row["cause"]) == (cover, cause)
+    assert bool(row["reason"]) == bool(row["remedy"]) == bool(cause)
+
+
+def test_a_single_copy_is_not_a_lack_of_cover():
+    listed = rows([AMD, with_gap("private", held_image(2))], [with_gap("private", held_image(2))])
+
+    assert [(row["cover"], row["single_copy"]) for row in listed] == [("covered", True), ("none", False)]
+    counts = select({"images": listed}, {})
+    assert (counts["uncovered"], counts["single_copies"], counts["at_risk"]) == (1, 1, 2)
+
+
+def test_a_member_that_has_not_answered_may_have_the_missing_copy():
+    (row,) = rows([held_image(1, is_complete=False)], is_partial=True)
+
+    assert row["cover"] == "unknown"
+
+
+def test_an_import_hides_the_pulled_image_of_its_name():
+    imported = with_gap("import", digest=NEW, is_unshared_import=True)
+
+    assert [row["cause"] for row in rows([replace(AMD, tag_version=5)], [imported])] == ["import"] * 2
+
+
+def test_a_moved_tag_has_the_cover_of_its_new_image():
+    old, new = replace(AMD, tag_version=5), with_gap("private", digest=NEW, tag_version=9)
+
+    assert [(row["cause"], row["moved_to"]) for row in rows([old], [new])] == [
+        ("private", NEW),
+        ("private", ""),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("image", "puller", "reason"),
+    [
+        (replace(AMD, other_platforms=("linux/arm64",)), PullerReport("linux/amd64"), ""),
+        (AMD, PullerReport("linux/arm64"), ""),
+        (
+            replace(AMD, other_platforms=("linux/arm64",)),
+            PullerReport("linux/arm64"),
+            "no complete copy for linux/arm64",
+        ),
+        (AMD, PullerReport(gaps={"_default": ("bypass",)}), "pulls bypass the mirror on n0"),
+        (AMD, PullerReport(gaps={"_default": ("bypass",), "registry.example": ()}), ""),
+        (AMD, PullerReport(gaps={"_default": ("no-key", "undetected")}), ""),
+        (
+            replace(AMD, needs_key=True),
+            PullerReport(gaps={"_default": ("no-key",)}),
+            "the entry in hosts.toml has no key on n0",
+        ),
+        (
+            replace(AMD, needs_outage=True),
+            PullerReport(gaps={"registry.example": ("undetected",)}),
+            "an outage would go undetected on n0",
+        ),
+    ],
+)
+def test_a_node_that_lacks_the_image_can_make_its_cover_partial(image, puller, reason):
+    (row,) = rows([], [image], pullers=[puller])
+
+    assert (row["cover"], row["reason"]) == ("partial" if reason else "covered", reason)
+
+
+def test_a_digest_that_a_pod_uses_has_a_row_beside_an_idle_tag():
+    listed = rows([replace(AMD, is_in_use=False)], [held_image(1, "")])
+
+    assert [row["name"] for row in select({"images": listed}, {"in_use": "1"})["images"]] == [
+        held_image(1, "").name
+    ]
+
+
+def test_every_gap_has_a_remedy_and_a_policy_is_named_as_a_chart_value(monkeypatch):
+    monkeypatch.setenv("SPEGEL_GOSSIP_FROM_CHART", "1")
+    remedies = {gap: remedy_for(gap, Reference.parse(AMD.name)) for gap in CoverGap}
+
+    assert [gap for gap in CoverGap if not remedies[gap]] == [CoverGap.NO_GAP]
+    assert "spegelGossip.resolvePolicies" in remedies[CoverGap.PRIVATE]
+    assert "spegelGossip.tagPolicies" in remedies[CoverGap.TAG_POLICY]

@@ -50,6 +50,7 @@ STATUS = reports.StatusReport(
     early_bytes=17,
     may_keep_layers=False,
     has_unpinned_import=True,
+    registries_failing=("failing",),
 )
 IMAGES = [
     reports.ReportedImage(repository="r", tag="t", digest="d", size=1, is_complete=True, platforms=("p",))
@@ -71,10 +72,32 @@ def wire_forms(*extra):
         17,
         False,
         True,
+        ["failing"],
         *extra,
     ]
     return msgpack.packb(status), msgpack.packb(
-        [["r", "t", "d", 1, True, ["p"], False, "", 0, False, False, False, *extra]]
+        [
+            [
+                "r",
+                "t",
+                "d",
+                1,
+                True,
+                ["p"],
+                False,
+                "",
+                0,
+                False,
+                False,
+                False,
+                "",
+                False,
+                False,
+                True,
+                [],
+                *extra,
+            ]
+        ]
     )
 
 

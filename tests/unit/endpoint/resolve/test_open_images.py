@@ -5,13 +5,13 @@ from dataclasses import replace
 import pytest
 import trio
 
+from fakes.forecasts import cover_gap
 from fakes.lone_resolver import LAYER, ROOT
 from spegel_gossip.endpoint.resolve.outages.survey import TEST_PULL_MISSES
 from spegel_gossip.endpoint.resolve.outages.survey_queue import MISS_PAUSE
 from spegel_gossip.interfaces.pulling import PullLogin
 from spegel_gossip.ledger.attempts import MAX_UNCHANGED_PULL_MS
 from spegel_gossip.oci.reference import Reference, pinned
-from spegel_gossip.oci.resolve_policy import ResolvePolicy
 from spegel_gossip.probes.login import LoginIdentity
 from spegel_gossip.probes.results import Contact, GuestAnswer, ProbeOutcome
 from unit.endpoint.resolve.scripted import (
@@ -69,7 +69,6 @@ async def opens(node, result, endpoints=(SERVER,)):
 )
 async def test_only_a_host_that_serves_a_guest_opens_an_image(node, result, endpoints, is_open):
     assert await opens(node, result, endpoints) == is_open
-    assert node.probes.access.seems_open(IMAGE) == is_open
 
 
 async def test_what_a_cache_serves_is_open_only_on_the_nodes_that_use_it(start):
@@ -119,7 +118,6 @@ async def test_the_latest_answer_decides_whatever_its_clock_says(node, results, 
         await access.record(IMAGE, result, ever_earlier_ms)
 
     assert (await access.is_public(APP), await access.is_open(IMAGE)) == (is_public, is_open)
-    assert access.seems_open(IMAGE) == is_open
 
 
 @pytest.mark.parametrize("outcome", [ProbeOutcome.FOUND, ProbeOutcome.DENIED, ProbeOutcome.INCONCLUSIVE])
@@ -261,7 +259,7 @@ async def holder(start):
 
 @pytest.mark.parametrize("login", [ROTATED, WRONG], ids=["rotated", "beside another pod's pull"])
 async def test_a_pull_that_downloads_nothing_earns_a_grant_if_the_registry_accepts_its_login(holder, login):
-    assert holder.resolver.uncovered() == {APP: ResolvePolicy.LOGIN}
+    assert await cover_gap(holder.resolver, APP, ROOT) == "no-login"
 
     for _ in range(2):
         await holder.is_resolved_by_cluster(APP, login=login)
@@ -270,7 +268,7 @@ async def test_a_pull_that_downloads_nothing_earns_a_grant_if_the_registry_accep
 
     is_granted = login == ROTATED
     assert await holder.resolver.grants.has_grant(IMAGE, login) == is_granted
-    assert bool(holder.resolver.uncovered()) != is_granted
+    assert await cover_gap(holder.resolver, APP, ROOT) == ("known-logins" if is_granted else "no-login")
     assert holder.containerd.repeated_logins == [login] * (1 if is_granted else 2)
 
 

@@ -107,7 +107,9 @@ async def test_a_registry_that_never_responded_is_a_problem_only_if_images_came_
 
     await node.observe(result, kind=kind)
 
-    assert node.resolver.report.last_probe_age() is not None
+    assert (node.resolver.report.last_probe_age() is None) == (result in {REFUSED, BAD_CERTIFICATE})
+    assert node.resolver.report.failing() == ([APP.registry] if result is REFUSED else [])
+    assert node.resolver.report.has_outage() == (result is REFUSED and has_pulled)
     assert_reports(node, *phrases)
     node.is_declared_down = True
     assert_reports(node)
