@@ -3,6 +3,6 @@
 import sys
 from pathlib import Path
 
-# The benchmarks reuse the tests' lab, fakes and fault scenarios. The image's build names its Python.
+# The benchmarks reuse the tests' lab, fakes and fault scenarios.
 _ROOT = Path(__file__).resolve().parents[1]
-sys.path[:0] = [str(_ROOT / folder) for folder in ("tests", "tests/support", "deploy")]
+sys.path[:0] = [str(_ROOT / folder) for folder in ("tests", "tests/support")]

@@ -1,7 +1,7 @@
 """The anonymous memory of a mirror without images, once the tables that grow with time are full.
 
-The parts are `ours`, and `before` for the checkout at $BEFORE. `aged_mirror.py` fills the tables of one
-process in stages, so each figure includes the earlier ones. The targets add the buffers that `memory` saved.
+The only part is `ours`. `aged_mirror.py` fills the tables of one process in stages, so each figure includes
+the earlier ones. The target adds what `memory` and `footprint` have saved, so run those benchmarks first.
 """
 
 import sys
@@ -9,10 +9,8 @@ import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
-from benchmarks import contestants
 from benchmarks.harness import Bench, run
-from benchmarks.memory import WORST_CASE_TARGET
-from benchmarks.programs import LoopbackMirror, checkouts, running, total_mebibytes, write_key
+from benchmarks.programs import LoopbackMirror, anonymous_mebibytes, chart_mebibytes, write_key
 from benchmarks.saved import Results
 from lab.containerd import NEWEST
 from lab.process import wait_until
@@ -37,29 +35,32 @@ class AgedMirror(LoopbackMirror):
 
 
 def measure(bench: Bench) -> None:
-    for name in checkouts():
-        bench.run_part(name, measure_mirror, name)
+    bench.run_part("ours", measure_mirror)
 
 
-def measure_mirror(bench: Bench, name: str) -> None:
+def measure_mirror(bench: Bench) -> None:
     with tempfile.TemporaryDirectory(prefix="aged-") as directory, ExitStack() as stack:
         node = AgedMirror("node", Path(directory), stack, containerd=NEWEST)
         stack.callback(node.containerd.kill)
         node.containerd.start()
-        with running(checkouts()[name]):
-            node.start(write_key(Path(directory)), [], *FLAGS)
-        contestants.record_version(bench, name)
+        node.start(write_key(Path(directory)), [], *FLAGS)
         for stage in STAGES[:2] if bench.is_short else STAGES:
             node.run_stage(stage)
-            bench.figure(f"{stage}, MiB", total := total_mebibytes(node))
+            bench.figure(f"{stage}, MiB", total := anonymous_mebibytes(node))
         bench.figure("tables that are not full", (node.directory / "state/unfilled").read_text())
-    if name == "ours":
-        bench.at_most("with the worst load, MiB", total + _load_mebibytes(), WORST_CASE_TARGET)
+    worst = total + load_mebibytes(Results()) + images_mebibytes(Results())
+    bench.at_most("with the worst load and 1,000 images, MiB", worst, chart_mebibytes("limits"))
 
 
-def _load_mebibytes() -> float:
-    saved, part = Results(), "crowded-ours"
-    return saved.median("memory", part, "worst sample, MiB") - saved.median("memory", part, "idle MiB")
+def load_mebibytes(saved: Results) -> float:
+    """Return what the worst load adds to an idle mirror."""
+    worst, idle = (saved.median("memory", "crowded-ours", one) for one in ("worst sample, MiB", "idle MiB"))
+    return worst - idle
+
+
+def images_mebibytes(saved: Results) -> float:
+    """Return what 1,000 images add to a mirror without images."""
+    return saved.median("footprint", "full-ours", "MiB") - saved.median("footprint", "empty-ours", "MiB")
 
 
 if __name__ == "__main__":

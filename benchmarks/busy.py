@@ -26,7 +26,7 @@ from statistics import median
 from typing import NamedTuple
 
 from benchmarks import contestants, shapes, weights
-from benchmarks.harness import Bench, run
+from benchmarks.harness import Bench, run, time_bound
 from lab import kubelet
 from lab.cluster import Lab
 from lab.containerd import NEWEST
@@ -45,6 +45,10 @@ SAMPLE = [25_000_000]
 CHART_REQUEST = 100
 CASES = [*((files, CHART_REQUEST) for files in IMAGES), ("programs", 500), ("programs", 1000)]
 """The image, and the mirror's request in millicores."""
+
+MAX_COPIES = 1.05
+MAX_RATIOS = {"programs": 1.5, "small_files": 1.5, "random_bytes": 2.0}
+"""The targets for the median time relative to no mirror. No round may exceed the bound either."""
 
 
 class Round(NamedTuple):
@@ -125,35 +129,40 @@ def _rounds(bench: Bench, name: str, files: str, request: int, *, is_busy: Seque
             load = _beside_busy_pods(lab.nodes, mirrored=mirrored, busy=busy, request=request)
             seconds, copies = _pull(lab, lab.nodes, image, load)
             rounds.append(Round(seconds, copies - (len(lab.nodes) - NODES)))
-    contestants.record_version(bench, name)
-    bench.figure("copies", [one.copies for one in rounds])
-    if name == "ours":
-        bench.at_most("median copies", median(one.copies for one in rounds), 1.1)
+    _report_copies(bench, name, rounds)
     return rounds
 
 
-def _compare(bench: Bench, rounds: Sequence[Round], nodes: slice, plain: int, label: str = "") -> float:
-    """Record how the slowest of `nodes` compares with the node `plain`, and return the median ratio."""
-    ratios = [max(one.seconds[nodes]) / one.seconds[plain] for one in rounds]
-    bench.figure(f"{label}seconds with no mirror", [one.seconds[plain] for one in rounds])
+def _report_copies(bench: Bench, name: str, rounds: Sequence[Round]) -> None:
+    contestants.record_version(bench, name)
+    bench.figure("copies", [one.copies for one in rounds])
+    if name == "ours":
+        bench.at_most("most copies", max(one.copies for one in rounds), MAX_COPIES)
+
+
+def _report_times(
+    bench: Bench, name: str, files: str, times: Sequence[tuple[float, float]], label: str = ""
+) -> None:
+    """Record each round's pair of times: that of the slowest node with a mirror, and that with no mirror."""
+    ratios = [ours / plain for ours, plain in times]
+    bench.figure(f"{label}seconds with no mirror", [plain for _, plain in times])
     bench.figure(f"{label}time relative to no mirror", ratios)
-    return median(ratios)
+    if name == "ours":
+        bench.at_most(f"{label}median time relative to no mirror", median(ratios), MAX_RATIOS[files])
+        late = sum(ours > time_bound(plain) for ours, plain in times)
+        bench.at_most(f"{label}rounds beyond the time bound", late, 0)
 
 
 def busy_nodes(bench: Bench, name: str, files: str, request: int) -> None:
     rounds = _rounds(bench, name, files, request, is_busy=[True] * (NODES + 1))
-    ratio = _compare(bench, rounds, slice(NODES), NODES)
-    if name == "ours":
-        bench.at_most("median time relative to no mirror", ratio, 2)
+    _report_times(bench, name, files, [(max(seconds[:NODES]), seconds[NODES]) for seconds, _ in rounds])
 
 
 def half_busy(bench: Bench, name: str) -> None:
     rounds = _rounds(bench, name, "programs", CHART_REQUEST, is_busy=[True, False] * (NODES // 2 + 1))
-    ratio = _compare(bench, rounds, slice(0, NODES, 2), NODES)
-    idle_ratio = _compare(bench, rounds, slice(1, NODES, 2), NODES + 1, "idle nodes, ")
-    if name == "ours":
-        bench.at_most("median time relative to no mirror", ratio, 2)
-        bench.at_most("idle nodes, median time relative to no mirror", idle_ratio, 2)
+    for first, label in enumerate(("", "idle nodes, ")):
+        times = [(max(seconds[first:NODES:2]), seconds[NODES + first]) for seconds, _ in rounds]
+        _report_times(bench, name, "programs", times, label)
 
 
 def first_herd(bench: Bench, name: str) -> None:
@@ -163,8 +172,7 @@ def first_herd(bench: Bench, name: str) -> None:
             image = shapes.image(f"herd-{bench.seed}-{number}", _scaled(bench, HERD_LAYERS))
             with contestants.started(lab, name):
                 rounds.append(_pull(lab, lab.nodes, image, _with_equal_weights(lab.nodes)))
-    contestants.record_version(bench, name)
-    bench.figure("copies", [one.copies for one in rounds])
+    _report_copies(bench, name, rounds)
     bench.figure("seconds", [max(one.seconds) for one in rounds])
 
 

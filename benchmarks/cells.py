@@ -22,6 +22,10 @@ def with_wide_range(values: Sequence[float], digits: int = 1) -> str:
     return f"{median(values):.{digits}f}"
 
 
+def megabytes(layers: Sequence[int]) -> str:
+    return f"{sum(layers) / 1e6:.0f} MB"
+
+
 def timed(saved: Results, benchmark: str, part: str, seconds: str, copies: str) -> str:
     times = saved.values(benchmark, part, seconds)
     if median(times) < 1:

@@ -1,4 +1,4 @@
-"""Draws docs/benchmark.svg from the results of `rollouts`."""
+"""Draws docs/benchmark.svg from the results of `rollouts` and `herds`."""
 
 from collections.abc import Iterator, Sequence
 
@@ -6,14 +6,14 @@ from benchmarks.harness import ROOT
 from benchmarks.saved import Results
 
 CHART = ROOT / "docs" / "benchmark.svg"
-TITLE = "Four nodes on 50 Mbit/s links pull a new image of 80 MB. Shorter is better."
+TITLE = "Four nodes pull a new image. Each panel has its own scale, and shorter is better."
 CONTESTANTS = {"no_mirror": "no mirror", "spegel": "Spegel", "ours": "spegel-gossip"}
 PANELS = (
-    ("Copies from the registry", "slow", "cold, copies", ""),
-    ("Time, slow registry", "slow", "cold, seconds", " s"),
-    ("Time, fast registry", "fast", "cold, seconds", " s"),
+    ("Copies from the registry", "rollouts", "slow", "cold, copies", ""),
+    ("Time, slow registry", "rollouts", "slow", "cold, seconds", " s"),
+    ("Time, fast registry", "herds", "four", "seconds", " s"),
 )
-"""Each panel's heading, part, figure and unit. Panels with the same unit share a scale."""
+"""Each panel's heading, benchmark, case, figure and unit."""
 
 # An image cannot know the page's theme, so each colour has a contrast of over 4 on both white and black.
 GREY, BLUE = "#737b85", "#2f76e4"
@@ -24,10 +24,6 @@ ROW_COLOURS = (GREY, GREY, BLUE)
 
 def render() -> str:
     results = Results()
-    panels = [
-        (heading, unit, [results.median("rollouts", f"{part}-{name}", figure) for name in CONTESTANTS])
-        for heading, part, figure, unit in PANELS
-    ]
     lines = [
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{HEIGHT}" '
         f'viewBox="0 0 {WIDTH} {HEIGHT}" role="img" font-family="sans-serif" font-size="14" fill="{GREY}">',
@@ -36,15 +32,15 @@ def render() -> str:
     ]
     for label, y, colour in zip(CONTESTANTS.values(), ROW_BASELINES, ROW_COLOURS, strict=True):
         lines.append(f'<text y="{y}" fill="{colour}">{label}</text>')
-    for number, (heading, unit, values) in enumerate(panels):
-        largest = max(max(others) for _, other_unit, others in panels if other_unit == unit)
-        lines += _panel(LABEL_WIDTH + number * PANEL_WIDTH, heading, unit, values, largest)
+    for number, (heading, benchmark, case, figure, unit) in enumerate(PANELS):
+        values = [results.median(benchmark, f"{case}-{name}", figure) for name in CONTESTANTS]
+        lines += _panel(LABEL_WIDTH + number * PANEL_WIDTH, heading, unit, values)
     return "\n".join([*lines, "</svg>\n"])
 
 
-def _panel(x: int, heading: str, unit: str, values: Sequence[float], largest: float) -> Iterator[str]:
+def _panel(x: int, heading: str, unit: str, values: Sequence[float]) -> Iterator[str]:
     yield f'<text x="{x}" y="18" font-size="13" font-weight="bold">{heading}</text>'
     for value, y, colour in zip(values, ROW_BASELINES, ROW_COLOURS, strict=True):
-        length = round(LONGEST_BAR * value / largest)
+        length = round(LONGEST_BAR * value / max(values))
         yield f'<rect x="{x}" y="{y - 13}" width="{length}" height="16" rx="2" fill="{colour}"/>'
         yield f'<text x="{x + length + 6}" y="{y}" fill="{colour}">{value:.1f}{unit}</text>'

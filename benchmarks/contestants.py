@@ -3,13 +3,12 @@
 - `no_mirror`: nothing listens on the mirror's port, so containerd uses the registry.
 - `spegel`: the program at $SPEGEL, or else the one from scripts/make spegel, with its default settings.
 - `ours`: this checkout.
-- `before`: the checkout at $BEFORE.
+- `before`: the checkout at $BEFORE, such as `.tools/previous` from scripts/make previous.
 """
 
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
-from itertools import cycle
 from pathlib import Path
 
 from benchmarks.harness import Bench, product_commit
@@ -23,6 +22,16 @@ from lab.process import Process, wait_until
 from lab.registry import HOST
 
 BASELINES = ("no_mirror", "spegel")
+
+_FLAGS = (
+    # The lab's defaults differ from those of a production node.
+    "--log-level=info",
+    "--bypass-slow-peers",
+    # Another release may have other default ports than the lab has opened.
+    f"--registry-listen=127.0.0.1:{MIRROR_PORT}",
+    f"--peer-listen=[::]:{PEER_PORT}",
+    f"--status-listen=127.0.0.1:{STATUS_PORT}",
+)
 
 
 def spegel_program() -> Path | None:
@@ -55,14 +64,13 @@ def started(
     lab: Lab,
     name: str,
     *,
-    zones: Sequence[str] = (),
     flags: Sequence[str] = (),
     nodes: Sequence[Node] = (),
     members: Sequence[Node] = (),
 ) -> Iterator[dict[Node, Process]]:
     """Run a contestant on `nodes` (default: all), without earlier state, and yield its processes.
 
-    The nodes join `members`, which already run it, and take the zones in turn. `flags` are for our releases.
+    The nodes join `members`, which already run it. `flags` are for our releases.
     """
     nodes = nodes or lab.nodes
     cluster = [*members, *nodes]
@@ -74,7 +82,7 @@ def started(
             yield _start_spegel(nodes, cluster, stack)
         else:
             stack.callback(lab.end_nodes)
-            _start_release(nodes, cluster, name, zones, flags)
+            _start_release(nodes, cluster, name, flags)
             if not members:
                 nodes[0].wait_settled()
             yield {node: node.process for node in nodes}
@@ -90,19 +98,11 @@ def wait_advertised(name: str, holder: Node, readers: Sequence[Node], image: Art
                 node.wait_holders(blob.digest, holder.name)
 
 
-def _start_release(
-    nodes: Sequence[Node],
-    cluster: Sequence[Node],
-    name: str,
-    zones: Sequence[str],
-    more: Sequence[str],
-) -> None:
-    for node, zone in zip(nodes, cycle(zones or [""])):
-        # The lab's defaults differ from those of a production node.
-        flags = ["--log-level=info", "--bypass-slow-peers", *([f"--zone={zone}"] if zone else []), *more]
+def _start_release(nodes: Sequence[Node], cluster: Sequence[Node], name: str, flags: Sequence[str]) -> None:
+    for node in nodes:
         node.wrapper = _with_cpu_cgroups()
         with running(checkouts()[name]):
-            node.start(*flags, seeds=[other.address for other in cluster if other is not node])
+            node.start(*_FLAGS, *flags, seeds=[other.address for other in cluster if other is not node])
     for node in nodes:
         node.wait_ready()
         node.wait_members(*(member.name for member in cluster))

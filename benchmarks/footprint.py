@@ -1,15 +1,19 @@
-"""The anonymous memory that a mirror and its watchdog hold all day, beside a real containerd.
+"""The memory that a mirror and its watchdog hold all day, beside a real containerd.
 
 Parts are named CASE-CONTESTANT. The contestants are `ours`, and `before` for the checkout at $BEFORE.
 
 Three mirrors form a cluster on loopback, so each stores three directory records for every blob of its own, as
 in a cluster of any size. They share one containerd, which has no image in `empty`, 100 in `typical` and 1,000
 in `full`. An image has ten blobs that no other image shares, and the three names that the kubelet's pull
-gives it. Each mirror is probed and scraped as the kubelet and Prometheus would. The last figure is taken
-after a request for the status page.
+gives it. Each mirror is probed and scraped as the kubelet and Prometheus would.
+
+`MiB` is the anonymous memory. Each mirror has its own cgroup, whose working set is what the kubelet counts.
+The kernel charges a program file to the cgroup that reads it first, which here is the lab's. So the target
+adds the resident program files to the working set, as for a pod that starts after a reboot.
 """
 
 import json
+import os
 import tempfile
 import time
 from collections import Counter
@@ -26,25 +30,25 @@ from benchmarks.harness import Bench, run
 from benchmarks.programs import (
     LoopbackMirror,
     anonymous_mebibytes,
+    chart_mebibytes,
     checkouts,
-    cpu_seconds,
     get,
     running,
-    total_mebibytes,
+    status_mebibytes,
     write_key,
 )
 from kubelab.archives import write_archive
+from lab.cgroups import Cgroup, is_version_2
 from lab.containerd import NEWEST, Containerd
-from lab.images import INDEX, LAYER_GZIP, Artifact, Blob, image_of
-from lab.page import read_page
+from lab.images import INDEX, LAYER_GZIP, MIB, Artifact, Blob, image_of
 from lab.process import wait_until
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.service import ContainerdService
 
-CASES = {"empty": (0, 60), "typical": (100, 65), "full": (1_000, 90)}
-"""The number of images in each case, and its target in MiB."""
+CASES = {"empty": (0, 0), "typical": (100, 0), "full": (1_000, 48)}
+"""The number of images in each case, and the MiB by which its target exceeds the chart's request."""
 
 NODES = 3
 LAYERS = 8
@@ -65,7 +69,7 @@ def measure(bench: Bench) -> None:
         stack.callback(containerd.kill)
         containerd.start()
         stored = 0
-        for case, (count, limit) in CASES.items():
+        for case, (count, excess) in CASES.items():
             names = [name for name in checkouts() if bench.wants(f"{case}-{name}")]
             if bench.is_short and count:
                 break
@@ -73,30 +77,40 @@ def measure(bench: Bench) -> None:
                 add_images(containerd, batch := range(stored, min(count, stored + IMPORT_BATCH)))
                 stored = batch.stop
             for name in names:
-                bench.run_part(f"{case}-{name}", measure_cluster, containerd, name, count, limit)
+                bench.run_part(f"{case}-{name}", measure_cluster, containerd, name, count, excess)
 
 
-def measure_cluster(bench: Bench, containerd: Containerd, name: str, count: int, limit: int) -> None:
+def measure_cluster(bench: Bench, containerd: Containerd, name: str, count: int, excess: int) -> None:
     with tempfile.TemporaryDirectory(prefix="footprint-") as directory, ExitStack() as stack:
         key = write_key(Path(directory))
         nodes = [LoopbackMirror(f"node-{number}", Path(directory), stack) for number in range(NODES)]
-        for node in nodes:
-            node.containerd = containerd
+        cgroups = [Cgroup(f"footprint-{os.getpid()}-{node.name}") for node in nodes]
+        for node, cgroup in zip(nodes, cgroups, strict=True):
+            stack.callback(cgroup.delete)
+            node.containerd, node.program = containerd, cgroup.argv(*node.program)
             with running(checkouts()[name]):
                 node.start(key, [other.peers for other in nodes if other is not node])
         bench.figure("directory records", _wait_settled(nodes, count))
         contestants.record_version(bench, name)
-        bench.figure("CPU seconds until settled", [cpu_seconds(node.process.pid) for node in nodes])
+        bench.figure("CPU seconds until settled", [node.process.cpu_seconds() for node in nodes])
         for _ in range(POLLS):
             _request(nodes, "/readyz", "/livez", "/metrics")
             time.sleep(POLL_INTERVAL)
-        totals = [total_mebibytes(node) for node in nodes]
-        bench.figure("MiB", totals)
-        bench.figure("of which the watchdog, MiB", totals[0] - anonymous_mebibytes(nodes[0].process.pid))
+        bench.figure("MiB", [anonymous_mebibytes(node) for node in nodes])
+        bench.figure("working set, MiB", working_sets := list(map(_working_set_mebibytes, cgroups)))
+        files = [status_mebibytes(node.process.pid, "RssFile") for node in nodes]
+        bench.figure("program files, MiB", files)
         if name == "ours":
-            bench.at_most("median MiB", median(totals), limit)
-        read_page(nodes[0].directory / "state", "/")
-        bench.figure("after the status page, MiB", total_mebibytes(nodes[0]))
+            total = median(working_sets) + median(files)
+            bench.at_most("working set with program files, MiB", total, chart_mebibytes("requests") + excess)
+
+
+def _working_set_mebibytes(cgroup: Cgroup) -> float:
+    """Return a cgroup's memory without its inactive files, as cAdvisor computes it for the kubelet."""
+    directory = cgroup.path("memory")
+    usage = (directory / ("memory.current" if is_version_2() else "memory.usage_in_bytes")).read_text()
+    stat = dict(line.split() for line in (directory / "memory.stat").read_text().splitlines())
+    return (int(usage) - int(stat["inactive_file"])) / MIB
 
 
 def add_images(containerd: Containerd, numbers: range) -> None:

@@ -11,8 +11,8 @@ from statistics import median
 
 from benchmarks import contestants, shapes
 from benchmarks.contestants import BASELINES
-from benchmarks.harness import Bench, run
-from benchmarks.rollouts import IDEAL_COPIES, Cluster, Samples
+from benchmarks.harness import Bench, Samples, run
+from benchmarks.rollouts import IDEAL_COPIES, Cluster
 from lab.cluster import Lab
 from lab.containerd import NEWEST
 
@@ -22,6 +22,8 @@ LAYERS = [2 * size for size in shapes.LAYERS]
 CASES = ("cold", "held")
 PULLERS = {"cold": NODES, "held": NODES - 1}
 CPU = "CPU seconds per GB"
+MAX_RATIO_TO_SPEGEL = 1.15
+"""The target for a case's median time. On shared cores, the work of either mirror delays the unpacking."""
 
 
 def measure(bench: Bench) -> None:
@@ -75,17 +77,18 @@ def _report(bench: Bench, name: str, results: dict[str, Samples]) -> None:
     contestants.record_version(bench, name)
     for figure, values in results[name].items():
         bench.figure(figure, values)
-    for case in CASES if name == "ours" else ():
-        if "before" in results:
-            cpu = f"{case}, {CPU}"
-            bench.relative_figure(cpu, results[name][cpu], results["before"][cpu])
-        bench.at_most(f"{case}, copies", median(results[name][f"{case}, copies"]), IDEAL_COPIES[case] + 0.02)
-        for figure, other, limit in (
-            (f"{case}, seconds", "no_mirror", 1.1),
-            (f"{case}, {CPU}", "before", 1.1),
-        ):
-            if other in results and (theirs := median(results[other][figure])):
-                bench.at_most(f"{figure} relative to {other}", median(results[name][figure]) / theirs, limit)
+    if name != "ours":
+        return
+    ours = results[name]
+    for case in CASES:
+        bench.at_most(f"{case}, copies", median(ours[f"{case}, copies"]), IDEAL_COPIES[case] + 0.02)
+        if "spegel" in results:
+            ratio = median(ours[f"{case}, seconds"]) / median(results["spegel"][f"{case}, seconds"])
+            bench.at_most(f"{case}, seconds, relative to Spegel", ratio, MAX_RATIO_TO_SPEGEL)
+    if "before" in results:
+        timed = [f"{case}, {figure}" for case in CASES for figure in ("seconds", CPU)]
+        for figure in (*timed, "lone, CPU seconds of all mirrors", "peak MiB"):
+            bench.no_worse_than_before(figure, ours, results["before"])
 
 
 if __name__ == "__main__":

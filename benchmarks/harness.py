@@ -1,33 +1,39 @@
 """Flags, progress output and result files shared by all benchmarks.
 
 A benchmark consists of named parts. Each part is saved as soon as it ends, with its release, machine and
-interpreter.
-A target is a limit that guards against a regression. A missed one changes the exit status only with
-`--strict`, because the cause may be a slow machine. README.md must list each miss that is saved.
+interpreter. A target is a limit that guards against a regression. A missed target changes the exit status
+only with `--strict`, because the cause may be a slow machine.
 """
 
 import argparse
 import json
 import os
 import platform
+import re
 import subprocess
 import sys
 import time
 import traceback
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from fnmatch import fnmatchcase
+from multiprocessing import get_context
 from pathlib import Path
+from statistics import median
 
-from imagebuild import PYTHON_VERSION
 from spegel_gossip.version import __version__
 
 ROOT = Path(__file__).resolve().parents[1]
 RESULTS = ROOT / "benchmarks" / "results"
-OTHER_INTERPRETER = "another build of Python"
 
-Figure = float | str | list[float]
+NOISE = 1.05
+"""The ratio to the checkout at $BEFORE up to which a figure counts as no worse."""
+
+type Figure = float | str | list[float]
+type Samples = dict[str, list[float]]
+"""One value per round, by the name of the figure."""
 
 
 @dataclass(frozen=True)
@@ -90,11 +96,6 @@ class Bench:
             with self.part(name):
                 measure(self, *arguments)
 
-    def saved_figures(self, part: str) -> dict[str, Figure]:
-        """Return a part's figures from the result file, which may be those of an earlier run."""
-        parts = json.loads(self.path.read_text()) if self.path and self.path.exists() else {}
-        return parts.get(part, {}).get("figures", {})
-
     def report_failure(self, part: str) -> None:
         """Print the exception being handled, and mark the part as failed."""
         traceback.print_exc()
@@ -111,11 +112,9 @@ class Bench:
         self._figures[name] = round(value, 3) if isinstance(value, float) else value
         self.progress(f"  {name}: {self._figures[name]}")
 
-    def relative_figure(self, name: str, ours: Sequence[float], before: Sequence[float]) -> None:
-        """Record a figure's ratio to that of the checkout at $BEFORE, which took turns in the same rounds."""
-        self.figure(
-            f"{name}, relative to before", [one / other for one, other in zip(ours, before, strict=True)]
-        )
+    def no_worse_than_before(self, name: str, ours: Samples, before: Samples) -> None:
+        """Record a target for a figure's median, relative to that of the checkout at $BEFORE."""
+        self.at_most(f"{name}, relative to before", median(ours[name]) / median(before[name]), NOISE)
 
     def at_most(self, name: str, value: float, limit: float) -> None:
         """Record a target with an upper limit."""
@@ -135,7 +134,7 @@ class Bench:
             "release": __version__,
             "commit": self.commit,
             "machine": machine(),
-            "interpreter": interpreter(),
+            "interpreter": f"conda-forge's Python {platform.python_version()}",
             "load": round(os.getloadavg()[0], 1),
             "seed": self.seed,
             "figures": self._figures,
@@ -157,6 +156,11 @@ def run(name: str, description: str, measure: Callable[[Bench], None]) -> None:
     parser.add_argument("--only", default="", metavar="PARTS", help="comma-separated names or glob patterns")
     flags = parser.parse_args()
     path = None if flags.short or flags.no_save else RESULTS / f"{name}.json"
+    if path is not None and not is_images_python(sys.version):
+        parser.error(
+            f"a result can be saved only with the container image's Python, and {sys.executable} is another "
+            f"build. Run `scripts/bench {name}`, which installs that Python, or add --no-save."
+        )
     rounds = 1 if flags.short else flags.rounds
     bench = Bench(path, product_commit(ROOT), flags.seed, flags.short, flags.only, rounds)
     measure(bench)
@@ -185,14 +189,27 @@ def machine() -> str:
     return f"{os.cpu_count()} x {model}, {gibibytes} GiB, {software}"
 
 
-def interpreter() -> str:
-    """Name the mirrors' Python if it is the container image's build, which has optimisations."""
-    is_images = "packaged by conda-forge" in sys.version and sys.version.startswith(f"{PYTHON_VERSION}.")
-    return f"conda-forge's Python {PYTHON_VERSION}" if is_images else OTHER_INTERPRETER
+def is_images_python(version: str) -> bool:
+    """Return whether a `sys.version` is that of the container image's build, which has optimisations."""
+    lock = (ROOT / "deploy" / "conda-packages.txt").read_text()
+    locked = re.search(r"^\w+ python (\S+)", lock, re.MULTILINE)[1]
+    return version.startswith(f"{locked} | packaged by conda-forge")
+
+
+def time_bound(seconds_with_no_mirror: float) -> float:
+    """Return the longest time that the mirror aims to let a pull take."""
+    return round(2 * seconds_with_no_mirror + 3, 1)
+
+
+def side_by_side(labs: int) -> ProcessPoolExecutor:
+    """Return a pool for labs that mostly wait. $LABS overrides how many of them run at once."""
+    return ProcessPoolExecutor(int(os.environ.get("LABS", labs)), get_context("fork"))
 
 
 def product_commit(checkout: Path | str) -> str:
     """Return the last commit that changed the product, with `+` if there are uncommitted changes."""
+    if (exported := Path(checkout, ".commit")).exists():  # from scripts/make previous
+        return exported.read_text().strip()
 
     def git(*arguments: str) -> str:
         return subprocess.run(

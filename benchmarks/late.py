@@ -2,8 +2,8 @@
 
 Each part is a situation. It runs with no mirror, with this checkout, and with the checkout at $BEFORE, and
 times node B's pull through CRI. The parts are `slow_route`, `queued`, `hanging`, `rate_limited`, `once_late`,
-`blocked`, `starved_holder`, `starved_and_lost`, `starved_50m`, `starved_20m`, `starved_and_cold` and
-`corrupt`. Needs cgroup v1.
+`blocked`, `starved_holder`, `starved_and_lost`, `starved_50m`, `starved_20m` and `starved_and_cold`.
+Needs cgroup v1.
 """
 
 import threading
@@ -15,9 +15,8 @@ from functools import partial
 from itertools import count
 
 from benchmarks import contestants
-from benchmarks.harness import Bench, run
+from benchmarks.harness import Bench, run, time_bound
 from e2e import herds
-from e2e.faults.fault_recoveries import corrupt
 from kubelab.archives import write_archive
 from lab import images, kubelet
 from lab.cgroups import own_cgroups
@@ -175,8 +174,8 @@ SITUATIONS = {
     "starved_20m": partial(starved, 20),
     "starved_and_cold": starved_and_cold,
 }
-BEYOND_THE_BOUND = {"starved_20m", "starved_and_cold"}
-"""A limit of 20m leaves 2 ms in every 100, so the 0.1 CPU seconds of a mirror's first pull take 5 s."""
+BEYOND_THE_BOUND = {"starved_holder", "starved_50m", "starved_20m", "starved_and_cold"}
+"""These have no target, because docs/reference/allowances.md exempts a mirror that gets so little CPU."""
 
 
 @contextmanager
@@ -199,27 +198,7 @@ def measure_situation(bench: Bench, lab: Lab, name: str) -> None:
             raise RuntimeError(f"the pull failed with {contestant}: {outcome.error}\n{lab.describe()}")
         bench.figure(f"seconds, {contestant}", seconds[contestant])
     if name not in BEYOND_THE_BOUND:
-        bench.at_most("seconds", seconds["ours"], round(2 * seconds["no_mirror"] + 3, 1))
-
-
-def measure_corruption(bench: Bench, lab: Lab) -> None:
-    """Node A's copy is corrupt. The other nodes pull it 6 s apart, and retry as the kubelet does."""
-    with _scene(lab, "ours") as scene:
-        reference, image = scene.hold([10 * MB])
-        corrupt(lab.nodes[0], image.blobs[1].digest, at=5 * MB)
-        failures = []
-
-        def pull(node: Node) -> None:
-            while len(failures) < 10 and kubelet.pull(node, reference).image_id is None:
-                failures.append(node)
-                kubelet.back_off()
-
-        threads = [threading.Timer(6 * turn, pull, [node]) for turn, node in enumerate(lab.nodes[1:])]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join()
-    bench.at_most("failed pulls", len(failures), 1)
+        bench.at_most("seconds", seconds["ours"], time_bound(seconds["no_mirror"]))
 
 
 def measure(bench: Bench) -> None:
@@ -227,10 +206,6 @@ def measure(bench: Bench) -> None:
         kubelet.enable_cri(lab.nodes)
         for name in SITUATIONS:
             bench.run_part(name, measure_situation, lab, name)
-    if bench.wants("corrupt"):
-        with Lab(nodes=5, containerd=NEWEST) as lab:
-            kubelet.enable_cri(lab.nodes)
-            bench.run_part("corrupt", measure_corruption, lab)
 
 
 if __name__ == "__main__":

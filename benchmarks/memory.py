@@ -1,16 +1,13 @@
-"""The memory that the kernel cannot reclaim from an overloaded mirror, and what its limits cost one stream.
+"""The memory that the kernel cannot reclaim from an overloaded mirror.
 
-Parts are named CASE-CONTESTANT. The contestants are `ours`, and `before` for the checkout at $BEFORE.
-
-In `crowded`, one mirror has 60 downloads and all the uploads that it accepts. The downloads start fast, so
-that their buffers grow, and then all readers crawl. Its containerd then slowly pulls three layers in pieces.
-`lone` is one stream, nearby and with a round trip of 30 ms. Clients use TLS if the release offers it.
+In the only part, `crowded-ours`, one mirror has 60 downloads and all the uploads that it accepts. The
+downloads start fast, so that their buffers grow, and then all readers crawl. Its containerd then slowly pulls
+three layers in pieces.
 """
 
 import os
 import re
 import socket
-import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
@@ -18,14 +15,13 @@ from pathlib import Path
 
 from benchmarks import contestants
 from benchmarks.harness import Bench, run
-from benchmarks.programs import checkouts, children
+from benchmarks.programs import children
 from e2e.herds import Herd
 from lab import images
 from lab.cluster import Lab
 from lab.containerd import NEWEST
 from lab.node import Node
 from lab.registry import HOST
-from lab.sites import LARGEST_MTU, remote_site, set_mtu
 from spegel_gossip.transfer.config import TransferConfig
 
 MIB = 1 << 20
@@ -40,7 +36,6 @@ ARRIVING_AT_ONCE = 4
 SAMPLES = 8
 MAX_PULL_SAMPLES = 120
 WORST_CASE_TARGET = 256
-STREAMS_PER_ROUND = 4
 
 
 def measure(bench: Bench) -> None:
@@ -49,19 +44,16 @@ def measure(bench: Bench) -> None:
         for node, image in zip(lab.nodes, held, strict=False):
             node.containerd.pull(lab.registry.push(image, "bench", node.name))
         digests = [image.blobs[-1].digest for image in held]
-        for name in checkouts():
-            bench.run_part(f"crowded-{name}", crowded, lab, name, digests)
-        for name in checkouts():
-            bench.run_part(f"lone-{name}", lone, lab, name, digests[0])
+        bench.run_part("crowded-ours", crowded, lab, digests)
 
 
-def crowded(bench: Bench, lab: Lab, name: str, digests: Sequence[str]) -> None:
+def crowded(bench: Bench, lab: Lab, digests: Sequence[str]) -> None:
     holder, node, neighbour = lab.nodes
-    image = images.image(bench.seed + 2 + len(bench.finished_parts), [LAYER] * 3)
+    image = images.image(bench.seed + 2, [LAYER] * 3)
     reference = lab.registry.push(image, "bench/herd")
     holder.containerd.pull(reference)
-    with contestants.started(lab, name, flags=["--no-bypass-slow-peers"]), ExitStack() as stack:
-        contestants.wait_advertised(name, holder, [node, neighbour], image)
+    with contestants.started(lab, "ours", flags=["--no-bypass-slow-peers"]), ExitStack() as stack:
+        contestants.wait_advertised("ours", holder, [node, neighbour], image)
         node.wait_holders(digests[0], holder.name)
         neighbour.wait_holders(digests[1], node.name)
         bench.figure("idle MiB", sum(unreclaimable(node).values()))
@@ -97,7 +89,6 @@ def crowded(bench: Bench, lab: Lab, name: str, digests: Sequence[str]) -> None:
                 break
             herd.let_pass(1.0)
             sample()
-    contestants.record_version(bench, name)
     bench.figure("tcp_rmem", node.namespace.run("sysctl", "-n", "net.ipv4.tcp_rmem").split()[-1])
     peak = {part: max(sample[part] for sample in samples) for part in samples[0]}
     for part, mebibytes in peak.items():
@@ -105,27 +96,6 @@ def crowded(bench: Bench, lab: Lab, name: str, digests: Sequence[str]) -> None:
     bench.figure("worst sample, MiB", worst := max(sum(one.values()) for one in samples))
     bench.at_most("worst sample, MiB", worst, WORST_CASE_TARGET)
     bench.at_least("slow transfers", transfers, DOWNLOADS + UPLOADS)
-
-
-def lone(bench: Bench, lab: Lab, name: str, digest: str) -> None:
-    holder, node, _ = lab.nodes
-    for end in (holder, node):
-        set_mtu(lab, end.namespace, end.name, LARGEST_MTU)
-
-    def megabits() -> float:
-        started_at = time.monotonic()
-        for _ in range(STREAMS_PER_ROUND):
-            _read(node, digest, LAYER).close()
-        return STREAMS_PER_ROUND * LAYER * 8e-6 / (time.monotonic() - started_at)
-
-    with contestants.started(lab, name, nodes=[holder, node]):
-        node.wait_holders(digest, holder.name)
-        contestants.record_version(bench, name)
-        cpu_before, gigabytes = node.cpu_seconds(), bench.rounds * STREAMS_PER_ROUND * LAYER / 1e9
-        bench.figure("nearby, Mbit/s", [megabits() for _ in range(bench.rounds)])
-        bench.figure("nearby, the reader's CPU seconds per GB", (node.cpu_seconds() - cpu_before) / gigabytes)
-        with remote_site(lab, [node], megabits=10_000, round_trip=0.03):
-            bench.figure("30 ms away, Mbit/s", [megabits() for _ in range(bench.rounds)])
 
 
 def _read(node: Node, digest: str, count: int) -> socket.socket:

@@ -1,16 +1,17 @@
 """Runs mirrors and containerd on loopback, and reads what their processes use."""
 
 import base64
-import ctypes
 import os
 import re
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from http import HTTPStatus
 from http.client import HTTPConnection
 from pathlib import Path
 
+import yaml
+
+from benchmarks.harness import ROOT
 from lab.containerd import Containerd, containerd_build
 from lab.network import Namespace
 from lab.node import PROGRAM
@@ -33,7 +34,8 @@ def running(checkout: str | None) -> Iterator[None]:
     if checkout is None:
         yield
         return
-    os.environ["PYTHONPATH"] = checkout
+    installed = Path(checkout, "site").resolve()  # from scripts/make previous, with the generated modules
+    os.environ["PYTHONPATH"] = str(installed if installed.exists() else Path(checkout).resolve())
     try:
         yield
     finally:
@@ -101,12 +103,16 @@ class LoopbackMirror:
         self._stack.callback(process.kill)
 
 
-def cpu_seconds(pid: int) -> float:
-    """Return a process's CPU time so far. /proc counts in steps of 10 ms, too coarse for an idle mirror."""
-    clock = ctypes.c_int()
-    if error := ctypes.CDLL(None).clock_getcpuclockid(pid, ctypes.byref(clock)):
-        raise OSError(error, os.strerror(error))
-    return time.clock_gettime(clock.value)
+def chart_mebibytes(kind: str) -> int:
+    """Return the mirror's memory in the chart's `requests` or `limits`."""
+    values = yaml.safe_load((ROOT / "deploy" / "chart" / "values.yaml").read_bytes())
+    return int(values["resources"][kind]["memory"].removesuffix("Mi"))
+
+
+def busy_cpu_seconds() -> float:
+    """Return the time for which this machine's average CPU has worked since it started."""
+    user, nice, system, _, _, irq, softirq = map(int, Path("/proc/stat").read_text().split()[1:8])
+    return (user + nice + system + irq + softirq) / os.sysconf("SC_CLK_TCK") / os.cpu_count()
 
 
 def peak_mebibytes(process: Process) -> int:
@@ -116,13 +122,13 @@ def peak_mebibytes(process: Process) -> int:
     return (process.peak_resident_bytes() + private) >> 20
 
 
-def total_mebibytes(node: LoopbackMirror) -> float:
+def anonymous_mebibytes(node: LoopbackMirror) -> float:
     """Return the anonymous memory of a mirror and its watchdog."""
-    return sum(map(anonymous_mebibytes, (node.process.pid, *children(node.process.pid))))
+    return sum(status_mebibytes(pid, "RssAnon") for pid in (node.process.pid, *children(node.process.pid)))
 
 
-def anonymous_mebibytes(pid: int) -> float:
-    return int(re.search(r"RssAnon:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())[1]) / 1024
+def status_mebibytes(pid: int, key: str) -> float:
+    return int(re.search(rf"{key}:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())[1]) / 1024
 
 
 def get(port: int, path: str) -> str:

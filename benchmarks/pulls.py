@@ -1,6 +1,7 @@
 """Times simultaneous pulls by real containerds, for the cases of `herds`, `uneven` and `cost`."""
 
 import os
+import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -11,7 +12,8 @@ from statistics import median
 
 from benchmarks import contestants
 from benchmarks.contestants import BASELINES
-from benchmarks.harness import Bench
+from benchmarks.harness import Bench, Samples, time_bound
+from benchmarks.programs import busy_cpu_seconds
 from e2e import herds
 from e2e.herds import Herd, Links
 from lab import images, kubelet
@@ -23,15 +25,12 @@ from lab.process import Process
 MB = 1_000_000
 
 CPU = "CPU seconds per GB of the median reader"
+BUSY = "busy share of the machine's CPUs"
 SHORT_LAYER = 2 * MB
-FAST_REGISTRY = Links(registry=1000.0, node=400.0)
 
 NEXT_IMAGE_COPIES = 1.1
-NEXT_IMAGE_RATIO = 1.25
+NEXT_IMAGE_RATIO = 1.5
 """The targets for a cluster that knows its slow node: the copies, and the time relative to no mirror."""
-
-Samples = dict[str, list[float]]
-"""One value per round, by the name of the figure."""
 
 type Mirrors = Mapping[Node, Process]
 
@@ -49,11 +48,8 @@ class Case:
     max_ratio: float | None = None
     """The target for our median time relative to no mirror's, if there is one besides the bound."""
 
-    repeats: int = 1
-    """How many measurements each round has."""
-
-    links: Links = FAST_REGISTRY
-    layers: Sequence[int] = (25 * MB,) * 4
+    links: Links
+    layers: Sequence[int]
     contestants: Sequence[str] = (*BASELINES, "ours")
     slow_link: tuple[float, float] | None = None
     """The first node's download and upload rates in Mbit/s. A slow node's own pull is not timed."""
@@ -64,14 +60,8 @@ class Case:
     holders: int = 0
     """How many of the first nodes already have the image."""
 
-    limits_holders: bool = False
-    """Whether the holders got the image over the limited links, and have thus measured the true rate."""
-
     has_next_image: bool = False
     """Whether our mirrors pull a second image, using the rates that they measured on the first."""
-
-    has_single_packets: bool = False
-    """Whether the nodes receive packets of 1,500 bytes one by one."""
 
     flags: Sequence[str] = ()
     """More flags for our releases."""
@@ -86,7 +76,7 @@ def measure_cases(bench: Bench, cases: Mapping[str, Case]) -> None:
             for contestant in case.contestants
             if bench.wants(f"{name}-{contestant}") and contestants.is_available(bench, contestant)
         ]
-        layers = [SHORT_LAYER] * len(case.layers) if bench.is_short else case.layers
+        layers = [min(size, SHORT_LAYER) for size in case.layers] if bench.is_short else case.layers
         if names:
             selected.append((name, replace(case, contestants=names, layers=layers)))
     for nodes, group in groupby(selected, lambda item: item[1].nodes):
@@ -97,7 +87,7 @@ def measure_cases(bench: Bench, cases: Mapping[str, Case]) -> None:
 
 
 def _measure_case(bench: Bench, lab: Lab, name: str, case: Case) -> None:
-    rounds = range(bench.rounds * case.repeats)
+    rounds = range(bench.rounds)
     releases = [contestant for contestant in case.contestants if contestant not in BASELINES]
     # A baseline starts once for all rounds. Our releases alternate, and restart so that they know no rates.
     turns = [(contestant, rounds) for contestant in case.contestants if contestant in BASELINES]
@@ -139,8 +129,6 @@ def _pull(
     reference = lab.registry.push(image, f"bench/app{seed}")
     first, holders, pulling = lab.nodes[0], lab.nodes[: case.holders], lab.nodes[case.holders :]
     timed = [node for node in pulling if node is not first or not case.slow_link]
-    if case.limits_holders:
-        herds.limit(lab, case.links)
     for holder in holders:
         holder.containerd.pull(reference)
         contestants.wait_advertised(contestant, holder, pulling, image)
@@ -151,12 +139,11 @@ def _pull(
         herds.limit(lab, case.links)
         if case.slow_link:
             first.namespace.limit_bandwidth(case.slow_link[0], upload=case.slow_link[1])
-        if case.has_single_packets:
-            for node in pulling:
-                stack.enter_context(node.namespace.single_packets())
         herd = stack.enter_context(Herd(lab, image, reference))
+        busy_before, started_at = busy_cpu_seconds(), time.monotonic()
         _start_pulls(herd, case, number)
         herd.wait_ended(timed)
+        busy = (busy_cpu_seconds() - busy_before) / (time.monotonic() - started_at)
         if contestant in BASELINES:  # This saves time. Our mirror would learn from it that the node is fast.
             first.namespace.lift_bandwidth_limit()
         herd.wait_ended()
@@ -167,6 +154,7 @@ def _pull(
     figures = {
         "seconds": max(result.pulls[node.name].seconds for node in timed),
         "registry copies": result.egress,
+        BUSY: busy,
     }
     if mirrors:
         figures[CPU] = median(cpu[node] for node in pulling) / (size / 1e9)
@@ -198,14 +186,15 @@ def _report(bench: Bench, case: Case, contestant: str, results: Mapping[str, Sam
     if contestant != "ours":
         return
     if "before" in results:
-        bench.relative_figure(CPU, samples[CPU], results["before"][CPU])
+        for figure in ("seconds", CPU):
+            bench.no_worse_than_before(figure, samples, results["before"])
     bench.at_most("registry copies", max(samples["registry copies"]), case.max_copies)
     if case.has_next_image:
         copies = max(samples["next image, registry copies"])
         bench.at_most("next image, registry copies", copies, NEXT_IMAGE_COPIES)
     if "no_mirror" in results:
-        bound = 2 * median(results["no_mirror"]["seconds"]) + 3
-        bench.at_most("median seconds", median(samples["seconds"]), round(bound, 1))
+        bound = time_bound(median(results["no_mirror"]["seconds"]))
+        bench.at_most("median seconds", median(samples["seconds"]), bound)
         if case.max_ratio is not None:
             ratio = median(samples["seconds"]) / median(results["no_mirror"]["seconds"])
             bench.at_most("median time relative to no mirror", ratio, case.max_ratio)

@@ -7,7 +7,7 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
-from benchmarks.harness import OTHER_INTERPRETER, RESULTS
+from benchmarks.harness import RESULTS, Target
 
 
 class NotSavedError(LookupError):
@@ -29,20 +29,28 @@ class Results:
     def values(self, benchmark: str, part: str, name: str) -> list[float]:
         """Return a figure's value in each round, or a target's value."""
         path = self._directory / f"{benchmark}.json"
-        if not path.exists() or (saved := json.loads(path.read_text()).get(part)) is None:
+        saved = json.loads(path.read_text()).get(part) if path.exists() else None
+        if saved is None or name not in saved["figures"] | saved["targets"]:
             raise NotSavedError(f"The part `{part}` has no saved result. Run `scripts/bench {benchmark}`.")
         value = saved["figures"][name] if name in saved["figures"] else saved["targets"][name]["value"]
         processor = saved["machine"].partition(",")[0]
-        interpreter = saved.get("interpreter", OTHER_INTERPRETER)
-        self._runs[benchmark][part] = _Run(saved["release"], processor, interpreter)
+        self._runs[benchmark][part] = _Run(saved["release"], processor, saved["interpreter"])
         return value if isinstance(value, list) else [value]
 
     def median(self, benchmark: str, part: str, name: str) -> float:
         return median(self.values(benchmark, part, name))
 
-    def release(self, benchmark: str, part: str) -> str:
-        """Return the release that a part measured."""
-        return json.loads((self._directory / f"{benchmark}.json").read_text())[part]["release"]
+    def missed_targets(self) -> Iterator[tuple[str, str, str, Target]]:
+        """Yield the benchmark, the part and the name of each missed target, and the target."""
+        for path in sorted(self._directory.glob("*.json")):
+            for part, saved in json.loads(path.read_text()).items():
+                for name, target in saved["targets"].items():
+                    if not target["ok"]:
+                        yield path.stem, part, name, Target(**target)
+
+    def releases(self) -> list[str]:
+        """Return the releases on which the values read so far were measured."""
+        return sorted({run.release for parts in self._runs.values() for run in parts.values()}, key=_age)
 
     def origin(self) -> str:
         """Say on which release, machine and interpreter the values read so far were measured."""

@@ -2,21 +2,25 @@
 
 from collections.abc import Iterable
 
-from benchmarks import shapes
-from benchmarks.cells import timed
+from benchmarks import herds, rollouts, uneven
+from benchmarks.cells import megabytes, timed
 from benchmarks.chart import CONTESTANTS
-from benchmarks.rollouts import NODES
-from benchmarks.saved import Results
+from benchmarks.pulls import CPU, Case
+from benchmarks.saved import Results, listed
 
 COPIES = "registry copies"
-HERDS = ("two", "three", "four")
-SLOW_NODES = {"small_image_first": "Six nodes pull 28 MB.", "large_layers_first": "Four nodes pull 60 MB."}
-"""The cases of `uneven` in which a slow node delays a short pull, which costs most in proportion."""
+NUMBERS = {2: "Two", 3: "Three", 4: "Four", 6: "Six", 8: "Eight"}
+HERDS = ("three", "four")
+SLOW_NODES = ("small_image_first", "large_layers_first")
+
+
+def pull_of(case: Case) -> str:
+    nodes, image = NUMBERS[case.nodes], megabytes(case.layers)
+    return f"{nodes} nodes pull a new image of {image} over {case.links.node:.0f} Mbit/s links."
 
 
 def _row(saved: Results, title: str, benchmark: str, case: str, seconds: str, copies: str) -> list[str]:
-    cells = [timed(saved, benchmark, f"{case}-{one}", seconds, copies) for one in CONTESTANTS]
-    return [f"{title} (Release {saved.release(benchmark, f'{case}-ours')})", *cells]
+    return [title, *(timed(saved, benchmark, f"{case}-{one}", seconds, copies) for one in CONTESTANTS)]
 
 
 def _worst(benchmark: str, cases: Iterable[str]) -> str:
@@ -32,7 +36,8 @@ def _worst(benchmark: str, cases: Iterable[str]) -> str:
 
 
 def _slow_registry(saved: Results) -> list[str]:
-    title = "**A slow registry,** with 25 Mbit/s in total. Four nodes pull a new image of 80 MB."
+    rate, image = rollouts.SLOW_REGISTRY_MEGABITS, megabytes(rollouts.LAYERS)
+    title = f"**A slow registry,** with {rate:.0f} Mbit/s in total. Four nodes pull a new image of {image}."
     return _row(saved, title, "rollouts", "slow", "cold, seconds", "cold, copies")
 
 
@@ -48,14 +53,14 @@ def _far_registry(saved: Results) -> list[str]:
 
 def _fast_registry(saved: Results) -> list[str]:
     case = _worst("herds", HERDS)
-    title = f"**A fast registry.** {case.capitalize()} nodes pull a new image of 80 MB over 200 Mbit/s links."
+    title = f"**A fast registry.** {pull_of(herds.CASES[case])}"
     return _row(saved, title, "herds", case, "seconds", COPIES)
 
 
 def _slow_node(saved: Results) -> list[str]:
     case = _worst("uneven", SLOW_NODES)
     title = (
-        f"**A slow node.** {SLOW_NODES[case]} The node that starts first has a tenth of the others' "
+        f"**A slow node.** {pull_of(uneven.CASES[case])} The node that starts first has a tenth of that "
         "bandwidth, and only the others are timed."
     )
     return _row(saved, title, "uneven", case, "seconds", COPIES)
@@ -73,15 +78,7 @@ ROWS = (_slow_registry, _far_registry, _fast_registry, _slow_node, _rolling_upda
 
 
 def trade_off(saved: Results) -> str:
-    none, spegel, ours = (saved.median("herds", f"one_holder-{one}", "seconds") for one in CONTESTANTS)
-    release = saved.release("herds", "one_holder-ours")
-    return (
-        f"If one node has the image, three others pull it in {ours:.1f} s, against {spegel:.1f} s with "
-        f"Spegel and {none:.1f} s from a fast registry (release {release}). "
-        "To copy an image from a peer, the mirror uses "
-        f"{_cpu_ratios(saved)} times as much CPU time as Spegel, and its memory peaks at "
-        f"{_peak_mib(saved, 'ours'):.0f} MiB, against {_peak_mib(saved, 'spegel'):.0f} MiB."
-    )
+    return f"{_cost(saved)} These figures are from release {listed(saved.releases())}."
 
 
 def gain(saved: Results) -> str:
@@ -92,39 +89,35 @@ def gain(saved: Results) -> str:
     )
 
 
-def _cpu_ratios(saved: Results) -> str:
-    reader = "CPU seconds per GB of the median reader"
+def _cost(saved: Results) -> str:
     ratios = [
         saved.median(benchmark, f"{case}ours", name) / saved.median(benchmark, f"{case}spegel", name)
         for benchmark, case, name in (
             ("gigabit", "", "held, CPU seconds per GB"),
-            ("cost", "warm-", reader),
-            ("cost", "relay-", reader),
-            ("cost", "packets-", reader),
+            ("cost", "warm-", CPU),
+            ("cost", "many-", CPU),
         )
     ]
-    return f"{min(ratios):.1f} to {max(ratios):.1f}"
+    return (
+        f"To copy an image from a peer, the mirror uses {min(ratios):.1f} to {max(ratios):.1f} times "
+        f"as much CPU time as Spegel. Its resident memory peaks at {_peak_mib(saved, 'ours'):.0f} MiB, "
+        f"against Spegel's {_peak_mib(saved, 'spegel'):.0f} MiB."
+    )
 
 
 def _peak_mib(saved: Results, contestant: str) -> float:
-    roll_outs = ("gigabit", ""), ("rollouts", "slow-"), ("rollouts", "fast-")
+    roll_outs = ("gigabit", ""), ("rollouts", "slow-")
     return max(max(saved.values(benchmark, case + contestant, "peak MiB")) for benchmark, case in roll_outs)
 
 
 def overhead(saved: Results) -> str:
     def new_image(name: str) -> str:
-        gigabytes = NODES * sum(shapes.LAYERS) / 1e9
+        gigabytes = rollouts.NODES * sum(rollouts.LAYERS) / 1e9
         fast = saved.median("gigabit", name, "cold, CPU seconds per GB")
         slow = saved.median("rollouts", f"slow-{name}", "cold, CPU seconds of all mirrors") / gigabytes
-        return f"{fast:.1f} to {slow:.1f}"
+        return f"{fast:.1f} CPU seconds per GB with a fast registry, and {slow:.1f} with the slow registry"
 
     return (
-        f"To copy an image from a peer, the mirror uses {_cpu_ratios(saved)} times as much "
-        "CPU time as Spegel. The ratio depends on the network, and on how many nodes pull at once. "
-        f"For a new image, a mirror uses {new_image('ours')} CPU seconds per GB: least with a fast "
-        f"registry, and most with the slow registry (release {saved.release('rollouts', 'slow-ours')}). "
-        f"Spegel uses only {new_image('spegel')} seconds per GB, "
-        "because a new image goes straight from the registry to containerd. Across all roll-outs, a mirror's "
-        f"resident memory peaks at {_peak_mib(saved, 'ours'):.0f} MiB, and Spegel's at "
-        f"{_peak_mib(saved, 'spegel'):.0f} MiB."
+        f"{_cost(saved)} For a new image, the mirror uses {new_image('ours')}. Spegel, which leaves a new "
+        f"image to the registry, uses {new_image('spegel')}."
     )

@@ -5,35 +5,33 @@ yields its header and then its rows. The names in `PARAGRAPHS` give a paragraph 
 """
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from statistics import median
 from textwrap import fill
 
 from benchmarks import chart, summary
-from benchmarks.cells import spread, timed, with_wide_range
-from benchmarks.harness import ROOT
+from benchmarks.aged import images_mebibytes, load_mebibytes
+from benchmarks.cells import megabytes, spread, timed
+from benchmarks.harness import ROOT, time_bound
+from benchmarks.herds import CASES as HERDS
+from benchmarks.pulls import BUSY, CPU
 from benchmarks.saved import NotSavedError, Results
 from benchmarks.summary import COPIES
+from benchmarks.uneven import CASES as UNEVEN
 
-PAGES = (ROOT / "README.md", ROOT / "docs" / "performance.md", ROOT / "benchmarks" / "README.md")
+PAGES = [
+    ROOT / page
+    for page in ("README.md", "docs/performance.md", "docs/tasks/resources.md", "benchmarks/README.md")
+]
 PAGE_WIDTH = 120
 CONTESTANTS = chart.CONTESTANTS
 COLUMNS = tuple(CONTESTANTS.values())
-UPDATES = {
-    "one_by_one": "one by one, as a DaemonSet",
-    "two_waves": "two waves of two nodes",
-    "three_images": "one by one, with three images for each pod",
-    "large_one_by_one": "one by one, with one large layer",
-    "large_two_waves": "two waves, with one large layer",
-}
 UPDATE_COLUMNS = {
     "no_mirror": CONTESTANTS["no_mirror"],
     "spegel": CONTESTANTS["spegel"],
     "unwarmed": CONTESTANTS["ours"],
     "ours": "with `warmUpdates`",
 }
-WAIT = "wait, pulls"
 FAR_COLUMNS = {**CONTESTANTS, "cluster": "with the policy `cluster`"}
 
 Rows = Iterator[Sequence[str]]
@@ -67,9 +65,9 @@ def headline(saved: Results) -> Rows:
 @table
 def herds(saved: Results) -> Rows:
     yield "case", *COLUMNS
-    titles = {case: f"{case} nodes pull a new image" for case in summary.HERDS}
-    for case, title in (titles | {"one_holder": "one node has the image, and three pull it"}).items():
-        yield title, *(timed(saved, "herds", f"{case}-{one}", "seconds", COPIES) for one in CONTESTANTS)
+    for name, case in HERDS.items():
+        cells = (timed(saved, "herds", f"{name}-{one}", "seconds", COPIES) for one in CONTESTANTS)
+        yield summary.pull_of(case), *cells
 
 
 @table
@@ -78,23 +76,14 @@ def gigabit(saved: Results) -> Rows:
     for title, name, digits in (
         ("CPU seconds per GB, while three nodes pull a new image", "cold, CPU seconds per GB", 1),
         ("CPU seconds per GB, while two nodes read from a third", "held, CPU seconds per GB", 1),
+        (
+            "CPU seconds of all mirrors, while one node pulls a new image",
+            "lone, CPU seconds of all mirrors",
+            2,
+        ),
         ("peak resident memory of a mirror, in MiB", "peak MiB", 0),
     ):
         yield title, *comparison(saved, "gigabit", "", name, digits)[1:]
-
-
-@table
-def aims(saved: Results) -> Rows:
-    yield "", CONTESTANTS["spegel"], CONTESTANTS["ours"], "aim"
-    for title, name, digits, aim in (
-        (
-            "CPU seconds of all mirrors while one node pulls a new image",
-            *("lone, CPU seconds of all mirrors", 2, "twice Spegel's"),
-        ),
-        ("CPU seconds per GB while two nodes read from a holder", "held, CPU seconds per GB", 1, "Spegel's"),
-        ("peak resident MiB", "peak MiB", 0, "the chart's request of 96"),
-    ):
-        yield title, *comparison(saved, "gigabit", "", name, digits)[1:], aim
 
 
 def _far_rows(saved: Results, prefix: str, titles: dict[str, str], columns: dict[str, str]) -> Rows:
@@ -105,21 +94,26 @@ def _far_rows(saved: Results, prefix: str, titles: dict[str, str], columns: dict
 
 
 @table
-def far(saved: Results, milliseconds: int = 80) -> Rows:
+def far(saved: Results) -> Rows:
     titles = {
         "held": "a peer holds the image",
         "new": "one node pulls a new image",
         "small layers": "one node pulls an update of two small layers",
-        "herd": "four nodes pull a new image together",
         "update": "four nodes pull the two-layer update in turn (sum of the four times)",
         "always": "`imagePullPolicy: Always`, with the image on the node",
     }
-    return _far_rows(saved, f"pulls_{milliseconds}", titles, FAR_COLUMNS)
+    return _far_rows(saved, "pulls_80", titles, FAR_COLUMNS)
 
 
 @table
-def far_20(saved: Results) -> Rows:
-    return far(saved, 20)
+def private(saved: Results) -> Rows:
+    yield "round trips for a private image", *COLUMNS
+    for case, title in {
+        "first node": "the first node pulls an update",
+        "update": "a node pulls an update that a peer has",
+        "always": "`imagePullPolicy: Always`, with the image on the node",
+    }.items():
+        yield title, *comparison(saved, "far", "private-", f"{case}, round trips", 0)
 
 
 @table
@@ -130,82 +124,45 @@ def lossy(saved: Results) -> Rows:
 
 @table
 def rollouts(saved: Results) -> Rows:
-    yield "case", "registry", *COLUMNS
+    yield "case", *COLUMNS
     for case, title in {
         "cold": "all four pull a new image",
         "first": "all four pull a new image, with newly started mirrors",
         "held": "one node has the image, and three pull it",
         "new node": "a fifth node joins, and immediately pulls what the others hold",
     }.items():
-        for registry in ("slow", "fast"):
-            # Only our mirrors learn from a first pull.
-            cases = {one: "cold" if case == "first" and one != "ours" else case for one in CONTESTANTS}
-            cells = (
-                timed(saved, "rollouts", f"{registry}-{one}", f"{own}, seconds", f"{own}, copies")
-                for one, own in cases.items()
-            )
-            yield title * (registry == "slow"), registry, *cells
+        # Only our mirrors learn from a first pull.
+        cases = {one: "cold" if case == "first" and one != "ours" else case for one in CONTESTANTS}
+        cells = (
+            timed(saved, "rollouts", f"slow-{one}", f"{own}, seconds", f"{own}, copies")
+            for one, own in cases.items()
+        )
+        yield title, *cells
 
 
 @table
 def cost(saved: Results) -> Rows:
     yield "case", "", *COLUMNS
     for case, title in {
-        "large": "one node reads 300 MB from three holders",
         "warm": "three nodes read 300 MB from one holder",
-        "cold": "three nodes pull a new image of twenty 3 MB layers",
         "many": "one node reads 200 layers of 100 kB from a holder",
     }.items():
-        for name in ("seconds", "registry copies", "CPU seconds per GB of the median reader"):
+        for name in ("seconds", COPIES, CPU):
             yield title * (name == "seconds"), name, *comparison(saved, "cost", f"{case}-", name, 1)
 
 
 @table
-def packets(saved: Results) -> Rows:
-    def cell(part: str) -> str:
-        return spread(saved.values("cost", part, "CPU seconds per GB of the median reader"), 1)
-
-    yield "packets", CONTESTANTS["spegel"], CONTESTANTS["ours"]
-    for case, title in {"relay": "merged", "packets": "single"}.items():
-        yield title, *(cell(f"{case}-{one}") for one in ("spegel", "ours"))
-
-
-@table
 def warm(saved: Results) -> Rows:
-    def cells(cases: Iterable[str], name: str) -> Iterator[str]:
-        for one in UPDATE_COLUMNS:
-            yield spread(
-                [value for case in cases for value in saved.values("updates", f"{case}-{one}", name)]
-            )
-
-    yield "roll-out", *UPDATE_COLUMNS.values()
-    for case in ("one_by_one", "two_waves", "three_images"):
+    yield "", *UPDATE_COLUMNS.values()
+    for name, title, digits in (
+        ("wait, seconds", "the sum of the four waits, in seconds", 1),
+        ("first wave, pulls", "the first node's wait, relative to no mirror", 2),
+        ("copies", "copies", 2),
+    ):
         yield (
-            UPDATES[case],
-            *(with_wide_range(saved.values("updates", f"{case}-{one}", WAIT), 2) for one in UPDATE_COLUMNS),
+            title,
+            *(spread(saved.values("updates", f"one_by_one-{one}", name), digits) for one in UPDATE_COLUMNS),
         )
-    yield "all roll-outs: the wait of the first wave", *cells(UPDATES, "first wave, pulls")
-    yield "all roll-outs: copies", *cells(UPDATES, "copies")
-
-
-@table
-def updates(saved: Results) -> Rows:
-    yield "roll-out", "", *UPDATE_COLUMNS.values()
-    for case, title in UPDATES.items():
-        for name in (
-            WAIT,
-            "first wave, pulls",
-            "copies",
-            "most unpacked by a node",
-            "CPU seconds per mirror",
-        ):
-            cells = (
-                ""
-                if one == "no_mirror" and "mirror" in name
-                else spread(saved.values("updates", f"{case}-{one}", name))
-                for one in UPDATE_COLUMNS
-            )
-            yield title * (name == WAIT), name, *cells
 
 
 @table
@@ -232,34 +189,28 @@ def busy(saved: Results) -> Rows:
 
 
 @table
-def distance(saved: Results) -> Rows:
-    def row(title: str, part: str, pull: str) -> list[str]:
-        names = "seconds with no mirror", "seconds", "copies"
-        return [title, *(spread(saved.values("distance", f"{part}-ours", f"{pull}, {one}")) for one in names)]
-
-    yield "case", "seconds with no mirror", "with spegel-gossip", "copies"
-    for pull, title in {"herd": "all four pull", "lone pull": "one pulls what the other zone holds"}.items():
-        for milliseconds in (2, 80, 160, 280):
-            yield row(f"{title}, {milliseconds} ms apart", f"regions_{milliseconds}", pull)
-    share = max(saved.values("distance", "tunnel-ours", "share through the tunnel"))
-    yield row(f"a neighbour and a far node hold it, and the far one sends {share:.0%}", "tunnel", "pull")
-
-
-@table
 def uneven(saved: Results) -> Rows:
     def cell(part: str, prefix: str = "") -> str:
         return timed(saved, "uneven", part, f"{prefix}seconds", f"{prefix}registry copies")
 
     yield "case", *COLUMNS, "spegel-gossip, second image"
-    for case, title in {
-        "slow_link": "all nodes start together",
-        "slow_link_first": "the slow node starts first",
-        "small_image_first": "the slow node starts first, and the image is 28 MB",
-        "large_layers_first": "the slow node starts first, with four nodes in all and three 20 MB layers",
-        "slow_holder": "only two nodes: one pulls, and the other has the image but uploads at 20 Mbit/s",
-    }.items():
-        next_image = cell(f"{case}-ours", "next image, ") if case.endswith("_first") else "not measured"
-        yield title, *(cell(f"{case}-{one}") for one in CONTESTANTS), next_image
+    for name, case in UNEVEN.items():
+        if case.holders:
+            image, (_, upload) = megabytes(case.layers), case.slow_link
+            title = f"One node pulls {image}. The only holder uploads at {upload:.0f} Mbit/s."
+        else:
+            title = f"{summary.pull_of(case)} The slow node starts first."
+        next_image = cell(f"{name}-ours", "next image, ") if case.has_next_image else "not measured"
+        yield title, *(cell(f"{name}-{one}") for one in CONTESTANTS), next_image
+
+
+@table
+def pace(saved: Results) -> Rows:
+    yield "benchmark", "case", "the registry's Mbit/s", "busy share of the CPUs, with spegel-gossip"
+    for benchmark, cases in {"herds": HERDS, "uneven": UNEVEN}.items():
+        for name, case in cases.items():
+            share = saved.median(benchmark, f"{name}-ours", BUSY)
+            yield f"`{benchmark}`", f"`{name}`", f"{case.links.registry:,.0f}", f"{share:.0%}"
 
 
 @table
@@ -279,61 +230,30 @@ def late(saved: Results) -> Rows:
         "starved_and_cold": "the same, and it leaves the whole pull to the registry",
     }.items():
         theirs, ours = (saved.median("late", part, f"seconds, {one}") for one in ("no_mirror", "ours"))
-        yield title, f"{theirs:.1f}", f"**{ours:.1f}**" if ours > 2 * theirs + 3 else f"{ours:.1f}"
-
-
-@table
-def patience(saved: Results) -> Rows:
-    yield "what happens", "copies", "seconds"
-    for part, title in {
-        "holder_pauses": "the only holder pauses for 3 s",
-        "lease_holder_pauses": "the lease holder pauses for 4 s, in a cold herd of four",
-        "containerd_pauses": "the reader's containerd pauses for 3 s",
-        "registry_pauses": "the registry pauses for 5 s, in a cold herd of four",
-        "registry_slows": "the registry slows to a third, in a cold herd of four",
-        "registry_recovers": "the holder sends at a quarter of the link, after a slow spell of the registry",
-        "late_responses": "each request takes 3 s longer, and six nodes pull 3 MB",
-        "unmeasured": "a held image, and the registry is not measured",
-        "thin_uplink": "three nodes share 2 Mbit/s to a registry that is not measured",
-        "shared_uplink": "three nodes share 20 Mbit/s with another pull",
-    }.items():
-        copies, seconds = (saved.median("patience", part, f"{one}, ours") for one in ("copies", "seconds"))
-        yield title, f"{copies:.2f}", f"{seconds:.0f}"
-
-
-@table
-def new_nodes(saved: Results) -> Rows:
-    names = {"workloads from peers, %": 0, "network plugin from peers, %": 0, "last pod starts, s": 1}
-    yield "setup", *names
-    for part, title in {
-        "no_mirror": "no mirror",
-        "built_in": "k3s's embedded Spegel",
-        "default": "**default**",
-        "hints_gone": "default, and every hinted seed is gone",
-        "instant_network": "default, but the pod network works at once",
-        "preloaded": "the mirror's image is preloaded",
-        "taint": "startup taint",
-        "taint_outage": "taint, preloaded, and the registry is down",
-        "systemd": "before the kubelet",
-        "systemd_outage": "the same, and the registry is down",
-    }.items():
-        yield title, *(spread(saved.values("new_nodes", f"{part}-1", name), names[name]) for name in names)
-
-
-@table
-def idle(saved: Results) -> Rows:
-    names = {"cpu_percent": 1, "sent_bytes_per_s": 0, "sent_packets_per_s": 1}
-    yield "members", "% of one core", "bytes sent each second", "packets"
-    for part in ("8", "1000"):
-        yield f"{int(part):,}", *(spread(saved.values("idle", part, name), names[name]) for name in names)
+        yield title, f"{theirs:.1f}", f"**{ours:.1f}**" if ours > time_bound(theirs) else f"{ours:.1f}"
 
 
 @table
 def footprint(saved: Results) -> Rows:
-    yield "images on each node", "MiB", "once the status page has been opened"
+    yield "images on each node", "anonymous memory, MiB", "working set, MiB", "resident program files, MiB"
     for part, title in {"empty": "none", "typical": "100", "full": "1,000"}.items():
-        names = "MiB", "after the status page, MiB"
+        names = "MiB", "working set, MiB", "program files, MiB"
         yield title, *(f"{saved.median('footprint', f'{part}-ours', name):.0f}" for name in names)
+
+
+@table
+def sizing(saved: Results) -> Rows:
+    history = saved.median("aged", "ours", "facts, MiB") - saved.median("aged", "ours", "new, MiB")
+    rows = {
+        "a mirror that has just started": saved.median("footprint", "empty-ours", "working set, MiB"),
+        "each 1,000 images on the node": images_mebibytes(saved),
+        "the history of pulls and former nodes, at most, after months of running": history,
+        "transfer buffers, in the extreme case of 300 slow transfers at once": load_mebibytes(saved),
+    }
+    yield "what needs memory", "MiB"
+    for title, mebibytes in rows.items():
+        yield title, f"{mebibytes:.0f}"
+    yield "**the worst case with 1,000 images**", f"**{sum(map(round, rows.values()))}**"
 
 
 @table
@@ -359,13 +279,6 @@ def memory(saved: Results) -> Rows:
         "worst sample, MiB": "and a pull in pieces on top of that",
     }.items():
         yield (title, f"{saved.median('memory', 'crowded-ours', name):.0f} MiB")
-
-
-@table
-def stream(saved: Results) -> Rows:
-    yield "one stream between two nodes", "Mbit/s"
-    for name in ("nearby", "30 ms away"):
-        yield name, spread(saved.values("memory", "lone-ours", f"{name}, Mbit/s"), 0)
 
 
 @table
@@ -413,19 +326,20 @@ def membership(saved: Results) -> Rows:
         yield title, *(f"{saved.median('membership', part, name):.1f} s" for part in ("10", "100"))
 
 
-def first_herds(saved: Results) -> str:
-    copies = saved.values("herds", "first_herds-ours", COPIES)
-    return (
-        f"In {len(copies)} more runs with three nodes, the registry sent a median of {median(copies):.2f} "
-        f"copies, and at most {max(copies):.2f}."
-    )
+@table
+def missed(saved: Results) -> Rows:
+    yield "benchmark", "part", "target", "result", "limit"
+    targets = list(saved.missed_targets())
+    for benchmark, part, name, target in targets:
+        yield f"`{benchmark}`", f"`{part}`", name, f"{target.value:g}", f"`{target.limit}`"
+    if not targets:
+        yield "none", "", "", "", ""
 
 
 PARAGRAPHS: dict[str, Callable[[Results], str]] = {
     "gain": summary.gain,
     "trade_off": summary.trade_off,
     "overhead": summary.overhead,
-    "first_herds": first_herds,
     "origin": Results.origin,
 }
 """`origin` names the release and the machine of the figures above it, so it comes last on its page."""

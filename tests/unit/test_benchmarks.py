@@ -2,7 +2,8 @@
 
 import importlib
 import json
-import re
+import socket
+import sys
 from pathlib import Path
 
 import pytest
@@ -66,14 +67,46 @@ def test_parts_are_selected_by_prefix_or_pattern(only, expected):
     assert list(filter(bench.wants, ["cold-ours", "cold-spegel", "cold_1.6-ours"])) == expected
 
 
-@pytest.mark.parametrize("path", sorted(ROOT.glob("benchmarks/results/*.json")), ids=lambda path: path.stem)
-def test_every_saved_target_is_met_or_published_as_missed(path):
-    parts = json.loads(path.read_text())
-    missed = {(name, key) for name in parts for key, one in parts[name]["targets"].items() if not one["ok"]}
-    section = (
-        (ROOT / "benchmarks/README.md").read_text().partition("## Missed targets")[2].partition("\n## ")[0]
-    )
-    assert missed == set(re.findall(rf"^\| `{path.stem}` \| `(\S+)` \| (.+?) \|", section, re.MULTILINE))
+def test_the_table_of_missed_targets_has_exactly_the_saved_misses(tmp_path):
+    bench = make_bench(tmp_path / "herds.json", "commit")
+    with bench.part("four-ours"):
+        bench.at_most("copies", 1.5, 1.1)
+        bench.at_most("seconds", 4, 5)
+    results = importlib.import_module("benchmarks.saved").Results(tmp_path)
+
+    rows = importlib.import_module("benchmarks.tables").render("missed", results).splitlines()[2:]
+
+    assert rows == ["| `herds` | `four-ours` | copies | 1.5 | `<= 1.1` |"]
+
+
+def test_another_python_than_the_images_measures_nothing_that_it_would_save(monkeypatch, capsys):
+    harness, measured = importlib.import_module("benchmarks.harness"), []
+    monkeypatch.setattr(sys, "version", "3.15.1 (main, Jan  1 2027) [GCC 16]")
+    monkeypatch.setattr(sys, "argv", ["herds"])
+
+    with pytest.raises(SystemExit):
+        harness.run("herds", "", measured.append)
+
+    assert measured == []
+    assert "Run `scripts/bench herds`" in capsys.readouterr().err
+
+
+def test_parallel_requests_count_as_one_round_trip_and_late_ones_as_none():
+    def packet(address="10.0.0.2", *, flags=0x10, data=b""):
+        header = bytes([0x45, *bytes(8), socket.IPPROTO_TCP, *bytes(6)]) + socket.inet_aton(address)
+        return header + bytes([*bytes(12), 0x50, flags, *bytes(6)]) + data
+
+    packets = [
+        (0.0, packet(flags=0x02)),
+        (0.5, packet(flags=0x02)),
+        (1.1, packet(data=b"GET")),
+        (2.2, packet()),
+        (3.3, packet("10.0.0.3", data=b"for a peer")),
+        (4.5, packet(data=b"answered after the end")),
+    ]
+    count = importlib.import_module("benchmarks.round_trips").serial_round_trips
+
+    assert count(packets, "10.0.0.2", round_trip=1, ended_at=5) == 2
 
 
 def test_the_pages_and_the_chart_show_the_saved_results():
@@ -86,21 +119,21 @@ def test_the_pages_and_the_chart_show_the_saved_results():
 def test_a_table_names_each_release_machine_and_interpreter_that_it_shows(tmp_path):
     for name, (release, machine) in {"a": ("1.0", "2 x Old"), "b": ("2.0", "2 x New")}.items():
         part = {"release": release, "machine": f"{machine}, 8 GiB", "load": 1, "figures": {"s": [1, 2, 9]}}
-        part |= {"interpreter": "the image's Python"} if name == "b" else {}
+        part |= {"interpreter": f"Python {release}", "targets": {}}
         unused = part | {"release": "0.1"}
         (tmp_path / f"{name}.json").write_text(json.dumps({"shown": part, "unused": unused}))
     results = importlib.import_module("benchmarks.saved").Results(tmp_path)
 
     assert [results.median(name, "shown", "s") for name in "ab"] == [2, 2]
     assert results.origin() == (
-        "`a` measured spegel-gossip 1.0 with another build of Python (CPUs: 2 x Old). "
-        "`b` measured spegel-gossip 2.0 with the image's Python (CPUs: 2 x New)."
+        "`a` measured spegel-gossip 1.0 with Python 1.0 (CPUs: 2 x Old). "
+        "`b` measured spegel-gossip 2.0 with Python 2.0 (CPUs: 2 x New)."
     )
 
 
 def test_a_benchmark_that_was_partly_run_again_names_the_parts_of_each_release(tmp_path):
     releases = {"cold-ours": "0.10.0", "cold-spegel": "0.10.0", "held-ours": "0.10.0", "held-spegel": "0.9.0"}
-    common = {"machine": "CPU", "interpreter": "Python", "figures": {"s": 1}}
+    common = {"machine": "CPU", "interpreter": "Python", "figures": {"s": 1}, "targets": {}}
     parts = {part: common | {"release": release} for part, release in releases.items()}
     (tmp_path / "a.json").write_text(json.dumps(parts))
     results = importlib.import_module("benchmarks.saved").Results(tmp_path)

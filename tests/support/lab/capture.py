@@ -10,7 +10,8 @@ from lab.network import Namespace
 
 _ETH_P_ALL = 0x0003
 _SOL_PACKET, _PACKET_STATISTICS = 263, 6
-_SO_RCVBUFFORCE = 33
+_SO_TIMESTAMP, _SO_RCVBUFFORCE = 29, 33
+_TIMEVAL = struct.Struct("ll")
 _BUFFER = 256 << 20
 _POLL_INTERVAL = 0.05
 
@@ -19,8 +20,18 @@ _POLL_INTERVAL = 0.05
 def capture(namespace: Namespace, device: str = "eth0") -> Iterator[list[bytes]]:
     """Yield a list that has every IP packet of `device` once the block has ended."""
     packets: list[bytes] = []
+    with timed_capture(namespace, device) as timed:
+        yield packets
+    packets += (packet for _, packet in timed)
+
+
+@contextmanager
+def timed_capture(namespace: Namespace, device: str = "eth0") -> Iterator[list[tuple[float, bytes]]]:
+    """Like `capture`, with each packet's time on the wall clock."""
+    packets: list[tuple[float, bytes]] = []
     with namespace.entered():
         tap = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM)
+        tap.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMP, 1)
         tap.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER)
         tap.bind((device, _ETH_P_ALL))
     with tap:
@@ -28,7 +39,9 @@ def capture(namespace: Namespace, device: str = "eth0") -> Iterator[list[bytes]]
         tap.setblocking(False)
         with suppress(BlockingIOError):
             while True:
-                packets.append(tap.recv(1 << 17))
+                packet, [(_, _, stamp)], _, _ = tap.recvmsg(1 << 17, socket.CMSG_SPACE(_TIMEVAL.size))
+                seconds, microseconds = _TIMEVAL.unpack(stamp)
+                packets.append((seconds + microseconds / 1e6, packet))
         _, dropped = struct.unpack("II", tap.getsockopt(_SOL_PACKET, _PACKET_STATISTICS, 8))
     assert not dropped, "the capture is incomplete"
 

@@ -178,20 +178,6 @@ class Namespace:
             rate = ("root", "tbf", "rate", f"{limit}mbit", "burst", "256kb", "latency", "50ms")
             run("tc", "-n", inside, "qdisc", "replace", "dev", device, *rate)
 
-    @contextmanager
-    def single_packets(self) -> Iterator[None]:
-        """Receive each packet on its own, as from a card that merges none. veth passes 64 kB at once.
-
-        Without scatter-gather, the bridge copies each packet to a buffer of its own. If it only split them,
-        the receiver would join them again, because they would still be adjacent in memory.
-        """
-        inside = ("ip", "netns", "exec", self._network.bridge_namespace)
-        run(*inside, "ethtool", "-K", self._bridge_port, "sg", "off")
-        try:
-            yield
-        finally:
-            run(*inside, "ethtool", "-K", self._bridge_port, "sg", "on")
-
     def trickle(self, port: int, bytes_a_second: int) -> None:
         """Throttle outgoing TCP traffic from one port, leaving other traffic unaffected."""
         device = ("dev", "eth0")

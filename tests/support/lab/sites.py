@@ -92,11 +92,6 @@ def site_link(lab, one, other, *, megabits, round_trip, loss=0.0, has_tso=False)
             thread.join()
 
 
-def set_mtu(lab, namespace, short_name, mtu):
-    for inside, device in ((namespace.name, "eth0"), (lab.network.bridge_namespace, f"p-{short_name}")):
-        run("ip", "-n", inside, "link", "set", device, "mtu", str(mtu))
-
-
 @contextmanager
 def _tap(switch, bridge, towards, megabits, has_tso):
     name = f"tap-{bridge}-{towards}"

@@ -7,7 +7,7 @@ import threading
 import time
 from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from urllib.parse import parse_qs, urlsplit
+from urllib.parse import parse_qs, parse_qsl, urlsplit
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
@@ -36,6 +36,10 @@ class TokenService:
         """Returns a status to respond with, or None."""
 
         self.login = LOGIN
+        self.accepts_post = False
+        """Whether containerd's first attempt, with OAuth, gets a token. Otherwise it falls back to GET."""
+
+        self.keeps_connections = False
         self.anonymous_failure = None
         self.requests = 0
 
@@ -80,29 +84,36 @@ class _Handler(BaseHTTPRequestHandler):
     disable_nagle_algorithm = True
 
     def handle(self):
+        if self.server.tokens.keeps_connections:
+            self.protocol_version = "HTTP/1.1"
         with suppress(OSError):
             super().handle()
 
     def do_GET(self):
-        login, valid = self.headers["Authorization"], _basic(self.server.tokens.login)
-        wanted = [scope.split(":")[1] for scope in parse_qs(urlsplit(self.path).query).get("scope", [])]
+        self._grant(self.headers["Authorization"], parse_qs(urlsplit(self.path).query).get("scope", []))
+
+    def do_POST(self):
+        body = self.rfile.read(int(self.headers["Content-Length"]))
+        if not self.server.tokens.accepts_post:
+            self._respond(404, "")
+            return
+        form = dict(parse_qsl(body.decode()))
+        self._grant(_basic((form["username"], form["password"])), form["scope"].split(), key="access_token")
+
+    def _grant(self, login, scopes, key="token"):
+        valid = _basic(self.server.tokens.login)
+        wanted = [scope.split(":")[1] for scope in scopes]
         granted = [
             name for name in wanted if login == valid or name.startswith(self.server.tokens.public_prefix)
         ]
         status = {None: self.server.tokens.anonymous_failure or 200, valid: 200}.get(login, 401)
         status = self.server.tokens.rule(next(iter(wanted), ""), login is not None) or status
-        self._respond(
-            status, self.server.tokens.token(granted, ["pull", "push"] if login == valid else ["pull"])
-        )
+        actions = ["pull", "push"] if login == valid else ["pull"]
+        self._respond(status, self.server.tokens.token(granted, actions), key)
 
-    def do_POST(self):
-        # containerd tries OAuth first, and falls back to GET.
-        self.rfile.read(int(self.headers["Content-Length"]))
-        self._respond(404, "")
-
-    def _respond(self, status, token):
+    def _respond(self, status, token, key="token"):
         self.server.tokens.requests += 1
-        body = json.dumps({"token": token}).encode()
+        body = json.dumps({key: token}).encode()
         self.send_response(status)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
