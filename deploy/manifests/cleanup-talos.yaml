@@ -220,7 +220,7 @@ spec:
             - name: SPEGEL_GOSSIP_CLEANUP_EVENT_FOR
               value: "spegel-gossip/spegel-gossip-cleanup"
             - name: SPEGEL_GOSSIP_CLEANUP_REMEDY
-              value: "echo '!!map {apiVersion: batch/v1,kind: Job,metadata: {generateName: spegel-gossip-cleanup-},spec: {template: {metadata: {labels: {app.kubernetes.io/component: cleanup,app.kubernetes.io/instance: spegel-gossip,app.kubernetes.io/managed-by: Helm,app.kubernetes.io/name: spegel-gossip-cleanup,app.kubernetes.io/version: !!str 0.20.0,helm.sh/chart: spegel-gossip-0.20.0}},spec: {containers: [{args: [cleanup,node,--remove-content,--containerd-address=/run/containerd/containerd.sock,--hosts-dir=/etc/cri/conf.d/hosts,--registry-listen=127.0.0.1:21500,--state-dir=/var/lib/spegel-gossip],image: ghcr.io/spegel-gossip/spegel-gossip:0.20.0,imagePullPolicy: IfNotPresent,name: cleanup,resources: {limits: {memory: !!str 384Mi},requests: {cpu: !!str 100m,memory: !!str 96Mi}},securityContext: {allowPrivilegeEscalation: false,capabilities: {drop: [ALL]},readOnlyRootFilesystem: true,runAsGroup: 0,runAsUser: 0,seccompProfile: {type: RuntimeDefault}},volumeMounts: [{mountPath: /etc/cri/conf.d/hosts,name: hosts},{mountPath: /run/containerd,name: containerd},{mountPath: /host/etc/cri/conf.d,name: containerd-config,readOnly: true},{mountPath: /var/lib/spegel-gossip,name: state}]}],enableServiceLinks: false,nodeName: <node>,restartPolicy: Never,tolerations: [{operator: Exists}],volumes: [{hostPath: {path: /var/lib/spegel-gossip,type: DirectoryOrCreate},name: state},{hostPath: {path: /etc/cri/conf.d/hosts,type: DirectoryOrCreate},name: hosts},{hostPath: {path: /etc/cri/conf.d,type: DirectoryOrCreate},name: containerd-config},{hostPath: {path: /run/containerd,type: DirectoryOrCreate},name: containerd}]}},ttlSecondsAfterFinished: 30}}' | kubectl --namespace=spegel-gossip create -f - -o name | xargs kubectl --namespace=spegel-gossip wait --for=condition=complete --timeout=2m"
+              value: "echo '!!map {apiVersion: batch/v1,kind: Job,metadata: {generateName: spegel-gossip-cleanup-},spec: {template: {metadata: {labels: {app.kubernetes.io/component: cleanup,app.kubernetes.io/instance: spegel-gossip,app.kubernetes.io/managed-by: Helm,app.kubernetes.io/name: spegel-gossip-cleanup,app.kubernetes.io/version: !!str 0.20.0,helm.sh/chart: spegel-gossip-0.20.0}},spec: {containers: [{args: [cleanup,node,--remove-content,--containerd-address=/run/containerd/containerd.sock,--hosts-dir=/etc/cri/conf.d/hosts,--registry-listen=127.0.0.1:21500,--state-dir=/var/lib/spegel-gossip],image: ghcr.io/spegel-gossip/spegel-gossip:0.20.0,imagePullPolicy: IfNotPresent,name: cleanup,resources: {limits: {memory: !!str 384Mi},requests: {cpu: !!str 100m,memory: !!str 128Mi}},securityContext: {allowPrivilegeEscalation: false,capabilities: {drop: [ALL]},readOnlyRootFilesystem: true,runAsGroup: 0,runAsUser: 0,seccompProfile: {type: RuntimeDefault}},volumeMounts: [{mountPath: /etc/cri/conf.d/hosts,name: hosts},{mountPath: /run/containerd,name: containerd},{mountPath: /host/etc/cri/conf.d,name: containerd-config,readOnly: true},{mountPath: /var/lib/spegel-gossip,name: state}]}],enableServiceLinks: false,nodeName: <node>,restartPolicy: Never,tolerations: [{operator: Exists}],volumes: [{hostPath: {path: /var/lib/spegel-gossip,type: DirectoryOrCreate},name: state},{hostPath: {path: /etc/cri/conf.d/hosts,type: DirectoryOrCreate},name: hosts},{hostPath: {path: /etc/cri/conf.d,type: DirectoryOrCreate},name: containerd-config},{hostPath: {path: /run/containerd,type: DirectoryOrCreate},name: containerd}]}},ttlSecondsAfterFinished: 30}}' | kubectl --namespace=spegel-gossip create -f - -o name | xargs kubectl --namespace=spegel-gossip wait --for=condition=complete --timeout=2m"
             - name: SPEGEL_GOSSIP_CONTAINERD_ADDRESS
               value: "/run/containerd/containerd.sock"
             - name: ADDRESS
@@ -232,7 +232,7 @@ spec:
               memory: 384Mi
             requests:
               cpu: 100m
-              memory: 96Mi
+              memory: 128Mi
           securityContext:
             allowPrivilegeEscalation: false
             capabilities:
@@ -342,7 +342,7 @@ spec:
               memory: 384Mi
             requests:
               cpu: 100m
-              memory: 96Mi
+              memory: 128Mi
           securityContext:
             allowPrivilegeEscalation: false
             capabilities:
@@ -449,13 +449,13 @@ spec:
             - name: SPEGEL_GOSSIP_CLEANUP_EVENT_FOR
               value: "spegel-gossip/spegel-gossip-cleanup"
             - name: SPEGEL_GOSSIP_CLEANUP_REMEDY
-              value: "echo '!!map {apiVersion: batch/v1,kind: Job,metadata: {generateName: spegel-gossip-cleanup-},spec: {template: {metadata: {labels: {app.kubernetes.io/component: cleanup,app.kubernetes.io/instance: spegel-gossip,app.kubernetes.io/managed-by: Helm,app.kubernetes.io/name: spegel-gossip-cleanup,app.kubernetes.io/version: !!str 0.20.0,helm.sh/chart: spegel-gossip-0.20.0}},spec: {containers: [{args: [cleanup,node,--remove-content,--containerd-address=/run/containerd/containerd.sock,--hosts-dir=/etc/cri/conf.d/hosts,--registry-listen=127.0.0.1:21500,--state-dir=/var/lib/spegel-gossip],image: ghcr.io/spegel-gossip/spegel-gossip:0.20.0,imagePullPolicy: IfNotPresent,name: cleanup,resources: {limits: {memory: !!str 384Mi},requests: {cpu: !!str 100m,memory: !!str 96Mi}},securityContext: {allowPrivilegeEscalation: false,capabilities: {drop: [ALL]},readOnlyRootFilesystem: true,runAsGroup: 0,runAsUser: 0,seccompProfile: {type: RuntimeDefault}},volumeMounts: [{mountPath: /etc/cri/conf.d/hosts,name: hosts},{mountPath: /run/containerd,name: containerd},{mountPath: /host/etc/cri/conf.d,name: containerd-config,readOnly: true},{mountPath: /var/lib/spegel-gossip,name: state}]}],enableServiceLinks: false,nodeName: <node>,restartPolicy: Never,tolerations: [{operator: Exists}],volumes: [{hostPath: {path: /var/lib/spegel-gossip,type: DirectoryOrCreate},name: state},{hostPath: {path: /etc/cri/conf.d/hosts,type: DirectoryOrCreate},name: hosts},{hostPath: {path: /etc/cri/conf.d,type: DirectoryOrCreate},name: containerd-config},{hostPath: {path: /run/containerd,type: DirectoryOrCreate},name: containerd}]}},ttlSecondsAfterFinished: 30}}' | kubectl --namespace=spegel-gossip create -f - -o name | xargs kubectl --namespace=spegel-gossip wait --for=condition=complete --timeout=2m"
+              value: "echo '!!map {apiVersion: batch/v1,kind: Job,metadata: {generateName: spegel-gossip-cleanup-},spec: {template: {metadata: {labels: {app.kubernetes.io/component: cleanup,app.kubernetes.io/instance: spegel-gossip,app.kubernetes.io/managed-by: Helm,app.kubernetes.io/name: spegel-gossip-cleanup,app.kubernetes.io/version: !!str 0.20.0,helm.sh/chart: spegel-gossip-0.20.0}},spec: {containers: [{args: [cleanup,node,--remove-content,--containerd-address=/run/containerd/containerd.sock,--hosts-dir=/etc/cri/conf.d/hosts,--registry-listen=127.0.0.1:21500,--state-dir=/var/lib/spegel-gossip],image: ghcr.io/spegel-gossip/spegel-gossip:0.20.0,imagePullPolicy: IfNotPresent,name: cleanup,resources: {limits: {memory: !!str 384Mi},requests: {cpu: !!str 100m,memory: !!str 128Mi}},securityContext: {allowPrivilegeEscalation: false,capabilities: {drop: [ALL]},readOnlyRootFilesystem: true,runAsGroup: 0,runAsUser: 0,seccompProfile: {type: RuntimeDefault}},volumeMounts: [{mountPath: /etc/cri/conf.d/hosts,name: hosts},{mountPath: /run/containerd,name: containerd},{mountPath: /host/etc/cri/conf.d,name: containerd-config,readOnly: true},{mountPath: /var/lib/spegel-gossip,name: state}]}],enableServiceLinks: false,nodeName: <node>,restartPolicy: Never,tolerations: [{operator: Exists}],volumes: [{hostPath: {path: /var/lib/spegel-gossip,type: DirectoryOrCreate},name: state},{hostPath: {path: /etc/cri/conf.d/hosts,type: DirectoryOrCreate},name: hosts},{hostPath: {path: /etc/cri/conf.d,type: DirectoryOrCreate},name: containerd-config},{hostPath: {path: /run/containerd,type: DirectoryOrCreate},name: containerd}]}},ttlSecondsAfterFinished: 30}}' | kubectl --namespace=spegel-gossip create -f - -o name | xargs kubectl --namespace=spegel-gossip wait --for=condition=complete --timeout=2m"
           resources:
             limits:
               memory: 384Mi
             requests:
               cpu: 100m
-              memory: 96Mi
+              memory: 128Mi
           securityContext:
             allowPrivilegeEscalation: false
             capabilities:

@@ -228,7 +228,7 @@ spec:
               memory: 384Mi
             requests:
               cpu: 100m
-              memory: 96Mi
+              memory: 128Mi
           securityContext:
             allowPrivilegeEscalation: false
             capabilities:
