@@ -84,9 +84,7 @@ def test_a_node_that_is_down_is_named_at_once_with_its_command(capsys, monkeypat
 
 
 def test_a_running_node_whose_cleanup_fails_is_not_said_to_be_down(capsys, monkeypatch):
-    monkeypatch.setattr(
-        "spegel_gossip.kube.cleanup_pods.list_cleanup_pods", lambda *_: [pod("n1", "127.0.0.1")]
-    )
+    monkeypatch.setattr(cleanup_wait, "list_cleanup_pods", lambda *_: [pod("n1", "127.0.0.1")])
     options = ["--timeout=1", "--lenient", "--pods=images/a=b", "--remedy=clean <node> now"]
 
     assert run_cli(["cleanup", "wait", f"--nodes=127.0.0.1:{free_port()}", *options]) == 0
