@@ -281,6 +281,9 @@ class ContentStore(Protocol):
     def partials(self) -> Mapping[Digest, PartialStatus]:
         """Return a live view of the progress of each blob that is being downloaded."""
 
+    async def known_manifest(self, digest: Digest) -> Manifest | None:
+        """Return a stored manifest if the store has it in memory, parsed and verified."""
+
     async def size(self, digest: Digest) -> int:
         """Return the size of a stored blob in bytes."""
 
@@ -380,6 +383,8 @@ _parse_cached = lru_cache(16)(parse_manifest_untrusted)
 
 async def local_manifest(store: ContentStore, digest: Digest) -> Manifest | None:
     """Read and parse a stored manifest. Return None if it is missing, unreadable or invalid."""
+    if (known := await store.known_manifest(digest)) is not None:
+        return known
     if (content := await local_document(store, digest)) is None:
         return None
     try:

@@ -212,6 +212,8 @@ class ManifestCache:
         self._parsed: BoundedTable[Digest, Manifest | InvalidManifestError] = BoundedTable(
             MAX_MANIFESTS_CACHED
         )
+        self._damaged: set[Digest] = set()
+        """The manifests whose bytes do not match their digest."""
         self._lock = Lock()
 
     def peek(self, digest: Digest) -> Manifest:
@@ -231,6 +233,12 @@ class ManifestCache:
             raise InvalidManifestError(*found.args)
         return found
 
+    def verified(self, digest: Digest) -> Manifest | None:
+        """Return a cached manifest, unless it is invalid or does not match its digest."""
+        with self._lock:
+            found = None if digest in self._damaged else self._parsed.get(digest)
+        return found if isinstance(found, Manifest) else None
+
     def get(self, digest: Digest, read: Callable[[Digest], bytes]) -> Manifest:
         """Return a manifest, reading it on a cache miss. Call from a worker thread."""
         try:
@@ -244,6 +252,8 @@ class ManifestCache:
             found = exc
         with self._lock:
             self._parsed[digest] = found
+            if not digest.matches(data):
+                self._damaged.add(digest)
         if isinstance(found, InvalidManifestError):
             raise found
         return found
@@ -255,6 +265,7 @@ class ManifestCache:
         """
         with self._lock:
             self._parsed.pop(digest, None)
+            self._damaged.discard(digest)
 
     def load(
         self, roots: Iterable[Digest], *, is_stored: Callable[[Digest], bool], read: Callable[[Digest], bytes]

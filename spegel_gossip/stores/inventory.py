@@ -29,6 +29,7 @@ from spegel_gossip.interfaces.content import (
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.errors import InvalidReferenceError
+from spegel_gossip.oci.manifest import Manifest
 from spegel_gossip.oci.reference import DOCKER_HUB, Reference, TagName
 from spegel_gossip.stores import metrics
 
@@ -253,6 +254,9 @@ class InventoriedStore(ABC):
 
     def partials(self) -> Mapping[Digest, PartialStatus]:
         return self._inventory.partials
+
+    async def known_manifest(self, digest: Digest) -> Manifest | None:  # noqa: ARG002
+        return None
 
     async def size(self, digest: Digest) -> int:
         known = self._inventory.blobs.get(digest)

@@ -20,6 +20,7 @@ from spegel_gossip.interfaces.content import (
     TagChanged,
 )
 from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.manifest import Manifest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.stores import metrics
 from spegel_gossip.stores.containerd.config import ContainerdConfig
@@ -73,6 +74,12 @@ class ContainerdStore(InventoriedStore):
         """Return the content store's directory, or None if it is not mounted."""
         root = self._watcher.disk.root
         return None if root is None else root.path
+
+    async def known_manifest(self, digest: Digest) -> Manifest | None:
+        if digest not in self._inventory.blobs or not (manifest := self._watcher.manifests.verified(digest)):
+            return None
+        await trio.lowlevel.checkpoint()  # Callers walk thousands of images.
+        return manifest
 
     async def open(self, digest: Digest) -> BlobReader:
         size = await self.size(digest)

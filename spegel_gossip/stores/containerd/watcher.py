@@ -96,8 +96,8 @@ class ContainerdWatcher:
         self._inventory = inventory
         self.link = ContainerdLink(config)
         self.queue = WorkQueue()
-        self._manifests = ManifestCache()
-        self._images = Images(inventory, self._manifests)
+        self.manifests = ManifestCache()
+        self._images = Images(inventory, self.manifests)
         self.hidden = HiddenManifests(inventory)
         self.verifier = IngestVerifier(self.link, on_wrong_blob)
         self.ingests = Ingests(
@@ -323,7 +323,7 @@ class ContainerdWatcher:
                 for hidden in record.hidden:
                     is_stored(hidden.wrapper)
                 read = partial(self.hidden.read, content.manifest)
-                self._manifests.load([record.target.digest], is_stored=is_stored, read=read)
+                self.manifests.load([record.target.digest], is_stored=is_stored, read=read)
             return record
 
         record = await self._read_content(load)
@@ -375,7 +375,7 @@ class ContainerdWatcher:
     async def _load(self, records: list[ImageRecord]) -> None:
         roots, is_stored = [record.target.digest for record in records], self._inventory.blobs.__contains__
         await self._read_content(
-            lambda content: self._manifests.load(
+            lambda content: self.manifests.load(
                 roots, is_stored=is_stored, read=partial(self.hidden.read, content.manifest)
             )
         )

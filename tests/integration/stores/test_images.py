@@ -151,3 +151,15 @@ def test_the_cache_of_manifests_is_bounded() -> None:
         cache.get(digest, read)
 
     assert reads == [*digests, first]
+
+
+def test_only_a_manifest_that_matches_its_digest_spares_other_readers_the_disk() -> None:
+    image, other, cache = lab_images.image(1, [0]), lab_images.image(2, [0]), ManifestCache()
+    root = root_of(image)
+
+    cache.get(root, lambda _: content_of(other.root))
+    assert cache.verified(root) is None
+
+    cache.forget(root)
+    repaired = cache.get(root, lambda _: content_of(image.root))
+    assert cache.verified(root) is repaired

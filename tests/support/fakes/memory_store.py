@@ -115,6 +115,9 @@ class MemoryStore:
     def partials(self) -> Mapping[Digest, PartialStatus]:
         return self._partials
 
+    async def known_manifest(self, _digest: Digest) -> None:
+        return None
+
     async def size(self, digest: Digest) -> int:
         await trio.lowlevel.checkpoint()
         return len(self._read(digest))

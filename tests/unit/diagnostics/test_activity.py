@@ -30,7 +30,9 @@ async def test_a_truncated_holder_list_makes_the_node_count_a_lower_bound(
 
     # The image was collected a moment ago, so its size is not known.
     empty = MemoryStore()
-    store = SimpleNamespace(tags=lambda: {NAME: IMAGE}, blobs=empty.blobs, open=empty.open)
+    store = SimpleNamespace(
+        tags=lambda: {NAME: IMAGE}, blobs=empty.blobs, open=empty.open, known_manifest=empty.known_manifest
+    )
     config = SimpleNamespace(node_name="node-0")
     parts = SimpleNamespace(store=store, lookup=SimpleNamespace(survey=survey), config=config)
     snapshots = Snapshots(parts, None, started_at=0.0, full_digest=None)
@@ -52,7 +54,9 @@ async def test_an_image_size_recovers_from_a_failed_read(autojump_clock) -> None
     async def survey(_key):
         return Survey((), {}, [], None, {}.get)
 
-    store = SimpleNamespace(tags=lambda: {NAME: tag}, blobs=memory.blobs, open=fail)
+    store = SimpleNamespace(
+        tags=lambda: {NAME: tag}, blobs=memory.blobs, open=fail, known_manifest=memory.known_manifest
+    )
     config = SimpleNamespace(node_name="node-0")
     parts = SimpleNamespace(store=store, lookup=SimpleNamespace(survey=survey), config=config)
     snapshots = Snapshots(parts, None, started_at=0.0, full_digest=None)
