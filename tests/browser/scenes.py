@@ -118,6 +118,13 @@ async def start_members(scene: str, cluster: ReportingMembers) -> None:
             ),
         )
         cluster.members[1].status = cluster.members[4].status = encode(report)
+    elif scene == "gaps":
+        # 30 of 40 images have no cover, and half of all are in use. Two covered images have a single copy.
+        gaps = ["private"] * 20 + ["tag-policy"] * 10 + ["covered"] * 10
+        images = [replace(held_image(n), gap=gap, is_in_use=n % 2 == 0) for n, gap in enumerate(gaps)]
+        cluster.members[1].images, cluster.members[2].images = encode(images), encode(images[:-2])
+        cluster.members[1].status = encode(StatusReport(registries_failing=("registry.example",)))
+        cluster.members[2].status = encode(StatusReport(probe_age_ms=8_000))
     elif scene != "empty":
         images = [held_image(number) for number in range(10_000 if scene == "thousand" else 3)]
         cluster.members[1].images, cluster.members[2].images = encode(images), encode(images[:-1])

@@ -77,7 +77,7 @@ class Stage:
         self.browser.open(f"http://127.0.0.1:{self.port}/")
         self.wait_for("members", "alive")
         self.wait_for("healthy", " of ")
-        self.wait_for("image-note", "at risk")
+        self.wait_for("image-note", "in use")
 
     def type(self, id_: str, text: str) -> None:
         self.browser.run(
@@ -139,7 +139,7 @@ def test_a_roll_out_is_drawn_live_with_a_row_for_each_node(stage: Stage) -> None
     ]
     assert "% of 200.0 MB" in rows[0]["progress"]
     assert rows[4]["progress"] == "warm"
-    assert [stage.text(id_) for id_ in ("down", "down-note")] == ["unknown", "none has been checked"]
+    assert [stage.text(id_) for id_ in ("down", "down-note")] == ["unknown", "no check has succeeded"]
     assert "single copy, on node-2" in stage.text("images")
     assert [stage.text(id_) for id_ in ("verdict", "healthy", "saved")] == ["healthy", "5 of 5", "2.1 GB"]
     assert "5 of 5 nodes done in 4.2 s" in stage.text("rollouts")
@@ -188,7 +188,8 @@ const rollout = (image, state) => ({image, digest: "", age_s: 0, nodes: 1, done:
   upstream: state.length, peers: 0,
   tree: [{name: "a", state, received: 1, total: 2, seconds: null, links: []}]});
 const draw = (findings, rollouts) => showCluster({rollouts, peers: 0, upstream: 0, registries_down: {},
-  probe_age_s: null, health: {level: "warn", speed: {}, nodes: 5, failing: 0, unchecked: 0, findings}});
+  registries_failing: {}, probe_age_s: null,
+  health: {level: "warn", speed: {}, nodes: 5, failing: 0, unchecked: 0, findings}});
 const [before, after] = %s;
 draw([problem("clock", "seen"), problem("disk", "seen")], [rollout("one", before), rollout("two", before)]);
 const control = document.querySelector(%r);
@@ -275,7 +276,7 @@ def test_problems_of_other_nodes_come_first_and_names_stay_text(stage: Stage) ->
     assert stage.text("rows").count("runs 0.0.9") == 1
     assert stage.browser.run("return document.images.length") == 0
     headings = stage.browser.run("return [...document.querySelectorAll('h2')].map(one => one.innerText)")
-    assert headings[5:8] == ["Problems (2)", "Roll-outs", "Is it faster?"]
+    assert headings[6:9] == ["Problems (2)", "Roll-outs", "Is it faster?"]
 
 
 @pytest.mark.parametrize("end", [signal.SIGKILL, signal.SIGSTOP])
@@ -375,7 +376,7 @@ def test_a_page_over_the_viewer_limit_resumes_when_another_closes(stage: Stage) 
     stage.wait_for("ready", "ready")
 
 
-@pytest.mark.parametrize("scene", ["empty", "busy", "broken", "thousand"])
+@pytest.mark.parametrize("scene", ["gaps", "busy", "broken", "thousand"])
 def test_the_page_is_legible_at_every_width_and_colour_scheme(stage: Stage, scene: str) -> None:
     stage.show(scene)
     for width in (1200, 360):
@@ -387,12 +388,50 @@ def test_the_page_is_legible_at_every_width_and_colour_scheme(stage: Stage, scen
             assert stage.browser.run(CUT_OFF) == []
 
 
+def test_every_image_without_cover_is_found_and_no_filter_changes_the_tiles(stage: Stage) -> None:
+    stage.show("gaps")
+    stage.wait_for("uncovered", "30 images")
+    tiles = {
+        "image-count": "40",
+        "image-note": "20 in use, 2 with a single copy",
+        "uncovered": "30 images",
+        "uncovered-note": "15 in use",
+        "down": "1 failing",
+        "down-note": "registry.example failed its last check on 1 node",
+    }
+
+    def verdicts() -> list[str]:
+        return stage.browser.run(
+            "return [...document.querySelectorAll('#images b')].map(one => one.innerText)"
+        )
+
+    stage.browser.run("by('next').click()")
+    stage.wait_for("range", "26 to 40 of 40 images")
+    assert verdicts() == ["no cover"] * 5 + ["covered"] * 10
+    assert stage.text("images").count("single copy, on node-2") == 2
+    stage.picture("gaps-second-page")
+
+    stage.type("kind", "uncovered")
+    stage.wait_for("range", "1 to 25 of 30 matching images")
+    assert verdicts() == ["no cover"] * 25
+    assert stage.text("images").count("Remedy: ") == 25
+    stage.browser.run("by('in-use').click()")
+    stage.wait_for("range", "1 to 15 of 15 matching images")
+    stage.type("pattern", "at risk")
+    stage.wait_for("images", "No image matches the filter.")
+    assert {id_: stage.text(id_) for id_ in tiles} == tiles
+
+
 def test_filters_find_one_of_a_thousand_members_and_ten_thousand_images(stage: Stage) -> None:
     stage.show("thousand")
     assert "950 more" in stage.text("rows-more")
 
     stage.wait_for("images", "1 of 2 copies")
-    assert "9,975 more" in stage.text("images")
+    assert stage.text("range") == "1 to 25 of 10,000 images"
+    stage.type("limit", "500")
+    stage.wait_for("range", "1 to 500 of")
+    stage.browser.run("for (let page = 0; page < 30; page++) by('next').click()")
+    stage.wait_for("range", "9,501 to 10,000 of")
 
     stage.type("filter", "NODE-999")
     stage.type("pattern", "APP-7777")

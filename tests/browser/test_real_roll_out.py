@@ -6,10 +6,13 @@
 import os
 import re
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 
+from browser.relay import Relay
 from browser.rollouts import pull_rows
 from browser.webdriver import chromium
 from lab import images, kubelet
@@ -49,11 +52,21 @@ def lab():
 
 
 @pytest.fixture
-def page(lab):
+def relay(lab):
     node = lab.nodes[-1]
-    with node.namespace.entered(), forwarded_page(node.directory / "state") as url, chromium() as browser:
+    with (
+        node.namespace.entered(),
+        forwarded_page(node.directory / "state") as url,
+        closing(Relay(urlsplit(url).port)) as relay,
+    ):
+        yield relay
+
+
+@pytest.fixture
+def page(relay):
+    with chromium() as browser:
         browser.emulate(width=1120)
-        browser.open(url)
+        browser.open(f"http://127.0.0.1:{relay.port}/")
         yield browser
 
 
@@ -132,7 +145,7 @@ def roll_out(lab, page, reference):
     assert page.run('return document.querySelector(".rollout details").open'), "it collapsed as it finished"
 
 
-def test_the_page_shows_what_happened_on_the_wire(lab, page):
+def test_the_page_shows_what_happened_on_the_wire(lab, relay, page):
     wait_for(page, "speed", "Speed is unknown")
     lab.registry.namespace.limit_bandwidth(100)
     warm_a_node(lab, page)
@@ -170,3 +183,10 @@ def test_the_page_shows_what_happened_on_the_wire(lab, page):
     if pictures := os.environ.get("PICTURES"):
         page.save(Path(pictures) / "after-a-roll-out.png")
     assert page.console_messages() == []
+
+    relay.streams_may_open.clear()
+    relay.cut()
+    wait_for(page, "ready", "reconnecting")
+    relay.stream_delay = 1.5
+    relay.streams_may_open.set()
+    wait_for(page, "ready", "ready")
