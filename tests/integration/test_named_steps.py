@@ -119,7 +119,7 @@ def test_a_named_step_always_runs_and_its_latest_result_counts(clone):
 
 @pytest.mark.parametrize(
     ("name", "is_kept"),
-    [("README.md", True), ("tests/README.md", True), ("docs/a.svg", True), ("tests/a.py", False)],
+    [("README.md", True), ("tests/README.md", True), ("docs/a.png", True), ("tests/a.py", False)],
 )
 def test_only_a_commit_of_documents_keeps_the_record(clone, name, is_kept):
     clone.run()
