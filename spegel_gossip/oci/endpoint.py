@@ -40,11 +40,6 @@ class RegistryEndpoint:
     """Whether hosts.toml has `skip_verify = false` or `ca = []`. containerd counts both as TLS settings."""
 
     @property
-    def shows_public_access(self) -> bool:
-        """Whether anyone can get from the registry what a probe gets from this server."""
-        return not (self.is_cache or self.headers or self.client_files or self.rewrites)
-
-    @property
     def has_settings(self) -> bool:
         """Whether a client needs more than the URL."""
         return any((self.ca_files, self.skip_verify, self.client_files, self.headers, self.rewrites))

@@ -16,9 +16,10 @@ from typing import Final
 
 import trio
 
+from spegel_gossip.admission.names import covers_outages
 from spegel_gossip.endpoint import metrics
 from spegel_gossip.endpoint.resolve.catalog import Catalog
-from spegel_gossip.endpoint.resolve.decision import covers_outages, effective_policy
+from spegel_gossip.endpoint.resolve.decision import effective_policy
 from spegel_gossip.endpoint.resolve.outages.evidence import TEST_INTERVAL
 from spegel_gossip.endpoint.resolve.outages.shared_probes import SHARE_WITHIN
 from spegel_gossip.endpoint.resolve.outages.witnesses import host_id

@@ -1,5 +1,6 @@
 import pytest
 
+from spegel_gossip.admission.names import shows_public_access
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.pullpath.hosts.checks import check_other_hosts, check_syntax
 from spegel_gossip.pullpath.hosts.endpoints import hosts_from_mirrors, read_hosts
@@ -260,7 +261,7 @@ def test_doctor_names_a_harmful_host_behind_the_mirror(tmp_path, text, remedy):
 def test_the_registrys_own_address_is_no_cache_although_the_server_is_another(tmp_path):
     own, _ = endpoints_in(tmp_path, 'server = "www.registry.test"\n[host."registry.test"]')
 
-    assert own.shows_public_access
+    assert shows_public_access(own)
 
 
 @pytest.mark.parametrize(
