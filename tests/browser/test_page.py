@@ -390,12 +390,12 @@ def test_the_page_is_legible_at_every_width_and_colour_scheme(stage: Stage, scen
 
 def test_every_image_without_cover_is_found_and_no_filter_changes_the_tiles(stage: Stage) -> None:
     stage.show("gaps")
-    stage.wait_for("uncovered", "30 images")
+    stage.wait_for("uncovered", "30")
     tiles = {
         "image-count": "40",
         "image-note": "20 in use, 2 with a single copy",
-        "uncovered": "30 images",
-        "uncovered-note": "15 in use",
+        "uncovered": "30",
+        "uncovered-note": "15 of them in use",
         "down": "1 failing",
         "down-note": "registry.example failed its last check on 1 node",
     }
