@@ -65,6 +65,9 @@ FILLING_PERCENT: Final = 14
 REFRESH_INTERVAL: Final = 60.0
 """Seconds between reloads of containerd's labels, which can change without an event."""
 
+LAYERS_PER_SECOND: Final = 1_000
+"""The pace at which changes may reload the kept layers, unless a disk is filling."""
+
 LOOKUP_TIMEOUT: Final = 0.5
 """Seconds for which a deletion waits to learn which layers peers hold."""
 
@@ -229,12 +232,12 @@ class DiskKeeper:
             await self._review()
 
     async def _review(self) -> NoReturn:
-        refresh_at = -math.inf
+        refreshed_at = -math.inf
         while True:
             state = self.measure()
             try:
-                if is_stale := self._changed.is_set() or trio.current_time() >= refresh_at:
-                    self._changed, refresh_at = trio.Event(), trio.current_time() + REFRESH_INTERVAL
+                if is_stale := trio.current_time() >= refreshed_at + self._refresh_interval(state):
+                    self._changed, refreshed_at = trio.Event(), trio.current_time()
                     await self.labels.release_unwanted()
                 if is_stale or self._may_be_short(state):
                     await self.make_room()
@@ -247,6 +250,14 @@ class DiskKeeper:
                 await trio.sleep(FAST_REVIEW_INTERVAL)
             else:
                 await sleep_until_beat(REVIEW_INTERVAL)
+
+    def _refresh_interval(self, measured: DiskState) -> float:
+        """A pull changes the store every second, and each reload visits every kept layer."""
+        if not self._changed.is_set():
+            return REFRESH_INTERVAL
+        if any(map(self._is_filling, measured.disks)):
+            return 0.0
+        return min(REFRESH_INTERVAL, len(self.labels.kept) // LAYERS_PER_SECOND)
 
     def _may_be_short(self, measured: DiskState) -> bool:
         """Check the limits cheaply, by leaving out the kept layers, of which a node can have thousands."""

@@ -19,6 +19,7 @@ from fakes.disk_node import (
     layer,
 )
 from spegel_gossip.interfaces.pulling import PULL_TIMEOUT
+from spegel_gossip.stores.containerd.disk import keeper
 from spegel_gossip.stores.containerd.disk.image_use import FIRST_READ_TIMEOUT
 from spegel_gossip.stores.containerd.disk.keeper import (
     FAST_REVIEW_INTERVAL,
@@ -277,6 +278,22 @@ async def test_an_idle_keeper_makes_no_call_and_measures_often_only_near_the_flo
     await trio.sleep(2)
 
     assert (node.measurements, node.store.calls) == (2 * per_second, {})
+
+
+@pytest.mark.parametrize(("free", "reloads"), [(PLENTY, range(3, 5)), (NEAR_FLOOR, range(12, 14))])
+async def test_many_kept_layers_are_reloaded_less_often_unless_the_disk_is_filling(
+    node, monkeypatch, free, reloads
+):
+    await node.run(APP, OTHER, OLDER)
+    await node.fill_to(free=free)
+    monkeypatch.setattr(keeper, "LAYERS_PER_SECOND", 1)
+    node.store.calls.clear()
+
+    for _ in range(12):
+        node.keeper.note_change()
+        await node.review()
+
+    assert node.store.calls[ContainerdService.manifests] in reloads
 
 
 async def test_a_pull_with_plenty_of_space_costs_no_list_of_containers_and_no_lookup(node):
