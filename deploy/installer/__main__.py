@@ -4,6 +4,7 @@ import json
 import tempfile
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,9 +13,10 @@ import click
 from installer import CHART, RELEASE, Node, step
 from installer.check import check_release, print_next_steps
 from installer.cluster import Cluster, ignore_preferences
+from installer.delivery import deliver
 from installer.disk import floor_options, longhorn_options, without_raised_floor
 from installer.dry_run import check_admission, skipping_if_forbidden
-from installer.image import build_image, parse_repository, push_image
+from installer.image import lay_out, parse_repository, push_image
 from installer.image_values import image_options, pull_repository
 from installer.imports import print_unshared_imports
 from installer.naming import name_options
@@ -153,25 +155,27 @@ def install(
             step(f"dry run: would push {repository}, and {action} the chart in namespace {cluster.namespace}")
             return
 
-        archives = {name: build_image(name) for name in architectures}
-        tag = push_image(archives, repository, plain_http=plain_http)
+        layout = Path(directory, "image")
+        tag = lay_out(architectures, layout)
+        push = partial(push_image, layout, f"{repository}:{tag}", plain_http=plain_http)
+        ready = ready_nodes(mirror_nodes)
+        stranded = deliver(cluster, f"{pulled_from}:{tag}", push, mirror=mirror, nodes=ready)
         step(f"installing the chart in namespace {cluster.namespace}")
         cluster.prepare_namespace()
         cluster.delete_pods(f"--selector={COMMAND_LABEL}")
         chart += image_options(pushed_to=repository, repository=pulled_from, tag=tag)
-        ready = ready_nodes(mirror_nodes)
         if is_first and (first := trial_node(ready, mirror)):
             confined = [*chart, *confinement(first, mirror, is_only_node=len(selected) == 1)]
             try_on_one_node(cluster, confined, first, timeout)
             step("installing on all nodes")
-        roll_out(cluster, chart, timeout)
+        roll_out(cluster, chart, timeout, stranded=stranded)
         forget_trials(cluster)
 
     if not ready:
         step("the chart is installed, but not checked, because no selected node is ready")
         return
     step("checking the cluster")
-    check_release(cluster)
+    check_release(cluster, stranded=stranded)
     step("spegel-gossip is installed")
     print_next_steps(context)
     print_new_nodes(cluster, release)

@@ -25,17 +25,19 @@ New pods find their peers by DNS, which caches for up to 30 s.
 """
 
 
-def check_release(cluster: Cluster) -> None:
+def check_release(cluster: Cluster, *, stranded: Collection[str] = ()) -> None:
     """Run `helm test` until it passes or the timeout expires, and print the last report.
 
-    If the cluster's policies keep the test's pod from finishing, a mirror's pod runs the same checks.
+    If the cluster's policies keep the test's pod from finishing, a mirror's pod runs the same checks. So
+    it does if that pod might land on one of the `stranded` nodes, which cannot get the image.
     """
     pods = cluster.items("pods", MIRROR_SELECTOR)
     obstacle = _test_pod_obstacle(cluster)
-    asked = next(filter(is_ready, pods), None) if obstacle else None
+    asked = next(filter(is_ready, pods), None) if obstacle or stranded else None
     argv = doctor_argv(cluster, asked, "--cluster", "--pull") if asked else cluster.helm_argv("test", RELEASE)
     deadline = time.monotonic() + CHECK_TIMEOUT
     established = {node["metadata"]["name"] for node in cluster.items("nodes") if is_ready(node)}
+    established.difference_update(stranded)
     while True:
         done = subprocess.run(argv, capture_output=True, text=True, check=False)  # noqa: S603
         has_passed = done.returncode == 0 or _is_excused(cluster, established)
@@ -45,14 +47,15 @@ def check_release(cluster: Cluster) -> None:
         sys.stderr.write(done.stderr)
     if asked:
         sys.stdout.write(done.stdout)
-        print_line(f"warning: {obstacle}", err=True)
+        if obstacle:
+            print_line(f"warning: {obstacle}", err=True)
     else:
         _print_test_log(cluster)
     print_admission_warnings(pods, next(iter(cluster.items("daemonsets", MIRROR_SELECTOR)), None))
     if not has_passed:
         raise click.ClickException("the chart is installed, but a check failed: fix it and run this again")
     if done.returncode:
-        step("the checks fail only for nodes that are not ready, or have only just joined")
+        step("the checks fail only for nodes that are not ready, lack the image, or have only just joined")
 
 
 def _test_pod_obstacle(cluster: Cluster) -> str:

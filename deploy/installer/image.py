@@ -4,8 +4,7 @@ import hashlib
 import json
 import sys
 import tarfile
-import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 from installer import RELEASE, ROOT, step
@@ -60,18 +59,20 @@ def _index(manifests: Sequence[object]) -> bytes:
     return json.dumps({"schemaVersion": 2, "mediaType": INDEX_TYPE, "manifests": manifests}).encode()
 
 
-def push_image(archives: Mapping[str, Path], repository: str, *, plain_http: bool) -> str:
-    """Push the image and return its tag.
+def lay_out(architectures: Iterable[str], layout: Path) -> str:
+    """Build the image into an image layout, and return its tag.
 
     The tag is derived from the content, because nodes pull a tag only once.
     """
-    with tempfile.TemporaryDirectory() as layout:
-        tag = f"{__version__}-{merge_archives(archives, Path(layout))[:12]}"
-        step(f"pushing {repository}:{tag}")
-        program = Path(sys.executable).with_name("spegel-gossip")
-        options = ["--plain-http"] if plain_http else []
-        run(program, "push", layout, f"{repository}:{tag}", *options, remedy="the cluster is unchanged")
-    return tag
+    archives = {name: build_image(name) for name in architectures}
+    return f"{__version__}-{merge_archives(archives, layout)[:12]}"
+
+
+def push_image(layout: Path, name: str, *, plain_http: bool) -> None:
+    step(f"pushing {name}")
+    program = Path(sys.executable).with_name("spegel-gossip")
+    options = ["--plain-http"] if plain_http else []
+    run(program, "push", layout, name, *options, remedy="the cluster is unchanged")
 
 
 def parse_repository(text: str) -> str:

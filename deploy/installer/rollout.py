@@ -30,7 +30,7 @@ class Progress:
     unready_nodes: Collection[str]
 
     @classmethod
-    def read(cls, cluster: Cluster) -> Progress:
+    def read(cls, cluster: Cluster, stranded: Collection[str]) -> Progress:
         daemonsets = cluster.items("daemonsets", MIRROR_SELECTOR)
         revisions = _revisions(cluster)
         if not (daemonsets and revisions):
@@ -39,7 +39,7 @@ class Progress:
             )
         revision = revisions[0]["metadata"]["labels"][REVISION_LABEL]
         pods = cluster.items("pods", MIRROR_SELECTOR)
-        return cls(daemonsets[0], revision, pods, unready_names(cluster.items("nodes")))
+        return cls(daemonsets[0], revision, pods, {*unready_names(cluster.items("nodes")), *stranded})
 
     def __str__(self) -> str:
         done = len([pod for pod in self.updated if is_ready(pod)])
@@ -109,11 +109,16 @@ def _revisions(cluster: Cluster) -> list[Any]:
     return sorted(cluster.items("controllerrevisions", MIRROR_SELECTOR), key=lambda one: -one["revision"])
 
 
-def roll_out(cluster: Cluster, chart: Sequence[str], timeout: float) -> None:
-    """Install or upgrade the chart, and wait until the mirror runs on every ready node."""
+def roll_out(
+    cluster: Cluster, chart: Sequence[str], timeout: float, *, stranded: Collection[str] = ()
+) -> None:
+    """Install or upgrade the chart, and wait until the mirror runs on every ready node.
+
+    The `stranded` nodes cannot get the image, and count as not ready.
+    """
     old = cluster.items("pods", MIRROR_SELECTOR)
     # A node that fails during the rollout still holds it back, because the new mirror may be the cause.
-    unready_before = unready_names(cluster.items("nodes"))
+    unready_before = {*unready_names(cluster.items("nodes")), *stranded}
     write_release(cluster, chart)
     # The cause may have been fixed, but the kubelet waits up to five minutes before it tries again.
     if failed := {failure.pod for failure in failures(old)}:
@@ -124,7 +129,7 @@ def roll_out(cluster: Cluster, chart: Sequence[str], timeout: float) -> None:
     while time.monotonic() < deadline:
         time.sleep(POLL_INTERVAL)  # noqa: TID251 - the installer has no event loop
         try:
-            progress = Progress.read(cluster)
+            progress = Progress.read(cluster, stranded)
             new_pods.print_warnings(progress)
         except click.ClickException as exc:
             state = exc.message

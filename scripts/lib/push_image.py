@@ -1,9 +1,12 @@
 """`scripts/image --push`: the installer's build and push, for those who install in another way."""
 
+import tempfile
+from pathlib import Path
+
 import click
 
 from installer import step
-from installer.image import build_image, parse_repository, push_image
+from installer.image import lay_out, parse_repository, push_image
 from installer.nodes import ARCHITECTURES
 
 
@@ -12,8 +15,9 @@ from installer.nodes import ARCHITECTURES
 @click.option("--plain-http", is_flag=True, help="Push without TLS.")
 def push(*, repository: str, plain_http: bool) -> None:
     """Build the image for amd64 and arm64, and push both to REPOSITORY under one tag."""
-    archives = {name: build_image(name) for name in sorted(ARCHITECTURES)}
-    tag = push_image(archives, repository, plain_http=plain_http)
+    with tempfile.TemporaryDirectory() as layout:
+        tag = lay_out(sorted(ARCHITECTURES), Path(layout))
+        push_image(Path(layout), f"{repository}:{tag}", plain_http=plain_http)
     step(f"set image.repository to {repository}, and image.tag to {tag}")
 
 

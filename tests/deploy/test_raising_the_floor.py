@@ -32,14 +32,14 @@ def upgrade(helm, tmp_path, monkeypatch):
     (tmp_path / "helm").symlink_to(helm("version").args[0])
     cluster, charts = Cluster("prod", "https://prod.test:6443", ""), []
 
-    def roll_out(cluster, chart, _):
+    def roll_out(cluster, chart, _, **__):
         charts.append(render_release(cluster, chart))
         sys.exit(0)
 
     monkeypatch.setattr(Cluster, "from_kubeconfig", lambda *_, **__: cluster)
     monkeypatch.setattr(Cluster, "kubectl", lambda *_, **__: "{}")
-    monkeypatch.setattr(main, "build_image", lambda _: None)
-    monkeypatch.setattr(main, "push_image", lambda *_, **__: "tag")
+    monkeypatch.setattr(main, "lay_out", lambda *_: "tag")
+    monkeypatch.setattr(main, "push_image", lambda *_, **__: None)
     monkeypatch.setattr(main, "roll_out", roll_out)
 
     def run(threshold, installed, *options, collects_from=85, **facts):
