@@ -27,6 +27,12 @@ _NO_COMMAND: Final = Answer(
     remedy="check that the name is that of a container image, and not of an artifact such as a Helm chart; "
     "otherwise set the container's `command`",
 )
+_NEW_POD: Final = "this pod has ended, so only a new pod makes another attempt"
+_NOT_BEGUN: Final = Answer(reason="nothing shows yet whether the node can get this image")
+_ABANDONED: Final = Answer(
+    reason="the pod has ended, and nothing shows that this image had arrived",
+    remedy=f"to test whether the node can get the image, run `{PROGRAM} doctor IMAGE --node NODE`",
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,6 +45,7 @@ class Diagnosis:
     level: str
     waited_s: float | None
     is_estimate: bool
+    is_abandoned: bool
     source: str
     upstream: int | None
     peers: int | None
@@ -62,8 +69,12 @@ def diagnose(
     findings: Sequence[Json] = []
     if pull.state is PullState.FAILED:
         level, answer = "fail", explain_failure(evidence)
+        if pull.is_abandoned:
+            answer = replace(answer, remedy="; ".join(filter(None, [answer.remedy, _NEW_POD])))
         if not evidence.cause.is_before_pull:
             unhelped, findings = _why_peers_did_not_help(mirror, node), mirror.plain_findings
+    elif pull.is_abandoned or pull.state is PullState.WAITING:
+        level, answer = "warn", _ABANDONED if pull.is_abandoned else _NOT_BEGUN
     elif pull.has_crashed and (platform := mirror.explained.get("foreign_platform")):
         level, answer = "fail", in_words(BY_CODE["platform"], evidence)
         answer = replace(answer, reason=f"{answer.reason}, but for {platform}")
@@ -84,6 +95,7 @@ def diagnose(
         level=level,
         waited_s=None if waited is None else round(waited, 3),
         is_estimate=pull.is_estimate,
+        is_abandoned=pull.is_abandoned,
         source=_source(pull, mirror, record),
         upstream=record["upstream"] if record else None,
         peers=record["peers"] if record else None,
@@ -102,7 +114,8 @@ def diagnose(
 def record_of(pull: KubeletPull, mirror: MirrorAccount) -> Json | None:
     """Return the mirror's record of the image's download, unless it belongs to an earlier or a later pod."""
     record: Json | None = mirror.explained.get("pull")
-    if record is None or pull.began_at is None:
+    # Nothing says when an abandoned pull ended, so the record may be that of any later pod.
+    if record is None or pull.began_at is None or pull.is_abandoned:
         return None
     is_earlier = mirror.now - record["age"] < pull.began_at - TIME_TOLERANCE
     return None if is_earlier or _is_later(record, pull, mirror.now) else record
@@ -152,7 +165,7 @@ def _source(pull: KubeletPull, mirror: MirrorAccount, record: Json | None) -> st
         return ""
     if record:
         return _recorded_source(pull, mirror, record)
-    if pull.state is PullState.FAILED:
+    if pull.state is PullState.FAILED or pull.is_abandoned:
         return ""
     if mirror.absence:
         return f"unknown, because {mirror.absence}"

@@ -60,7 +60,7 @@ class PullState(StrEnum):
 
     FAILED = "failed"
     UNKNOWN = "unknown"
-    """The pull is over, but no event tells how it went."""
+    """The pull or its pod is over, but no event tells how the pull went."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -102,6 +102,9 @@ class KubeletPull:
     retried_at: float | None = None
     """When an attempt began after that event. The status keeps the old error until that attempt ends."""
 
+    is_abandoned: bool = False
+    """Whether the pod has ended, and nothing shows that the image had arrived by then."""
+
     has_crashed: bool = False
     """Whether a container of this image is down after an error, even if its program has never run."""
 
@@ -118,7 +121,7 @@ class KubeletPull:
         """Return for how many seconds the kubelet has waited for the image, if that is known."""
         if self.state in {PullState.PULLED, PullState.PRESENT}:
             return self.retrying + self.queued + self.seconds
-        is_unfinished = self.state in {PullState.PULLING, PullState.FAILED}
+        is_unfinished = self.state in {PullState.PULLING, PullState.FAILED} and not self.is_abandoned
         return max(0.0, now - self.began_at) if is_unfinished and self.began_at is not None else None
 
 
@@ -177,8 +180,10 @@ def _pull(pod: Json, pull: KubeletPull, pod_events: Sequence[Json]) -> KubeletPu
         has_crashed=bool(start_error) or any(map(crash_of, statuses)),
         start_error=start_error,
     )
+    phase = pod["status"].get("phase")
     for status in every_status:
         if _has_pull_error(status) and _awaited_image(pod, status, pod_events) == pull.image:
+            pull = replace(pull, is_abandoned=phase == "Failed")
             return _failed(pod, pull, [status], _report_in(status, pull))
     if (changed_at or starts) and _fails_restart(pod, pull, statuses, events):
         return _failed(pod, pull, statuses, pull.report)
@@ -192,22 +197,34 @@ def _pull(pod: Json, pull: KubeletPull, pod_events: Sequence[Json]) -> KubeletPu
         return _succeeded(pull, event, has_retried=any(first_at(one) <= first_at(event) for one in errors))
     if pulled and pull.began_at is None and not _may_have_expired(pod, pod_events, statuses):
         return replace(pull, state=PullState.PRESENT)
-    phase = pod["status"].get("phase")
     has_arrived = (
         bool(pulled or pull.image_id or started_at)
         or any(_AFTER_PULL.fullmatch(why) or why == "CrashLoopBackOff" for why in map(waits_for, statuses))
         or (not pull.containers and phase in {"Running", "Succeeded"})
     )
-    if not has_arrived and pull.began_at is None:
-        return pull
-    if not has_arrived and phase != "Failed":
-        return replace(pull, state=PullState.PULLING)
+    if not has_arrived:
+        return _without_image(pod, pull, statuses)
     # The status knows only a container's last two runs.
     is_first_start = all(one.get("restartCount", 0) < len(run_times(one, "startedAt")) for one in statuses)
     if is_first_start and started_at and pull.began_at and pull.began_at <= started_at:
         return _estimated(pull, events, began_at=pull.began_at, started_at=started_at)
     began_at = unix_time(pod["status"].get("startTime") or pod["metadata"]["creationTimestamp"])
     return replace(pull, state=PullState.UNKNOWN, began_at=began_at, ended_at=started_at)
+
+
+def _without_image(pod: Json, pull: KubeletPull, statuses: Sequence[Json]) -> KubeletPull:
+    """When a pod ends, the kubelet replaces a pull's error in the status, so only the events have it."""
+    if pod["status"].get("phase") != "Failed":
+        return pull if pull.began_at is None else replace(pull, state=PullState.PULLING)
+    pull = replace(pull, is_abandoned=True, state=PullState.UNKNOWN)
+    return _failed(pod, pull, statuses, pull.report) if pull.failures else pull
+
+
+def last_pull_error(events: Sequence[Json]) -> str:
+    """Return the error of a pod's last pull, from its events alone, or "" unless that pull has failed."""
+    ends = [one for one in events if one.get("reason") in {"Pulled", *_ERROR_EVENTS}]
+    last = max((one for one in ends if 'image "' in one.get("message", "")), key=last_at, default=None)
+    return "" if last is None or last["reason"] == "Pulled" else str(last["message"])
 
 
 def _about(image: str, events: Sequence[Json]) -> list[Json]:

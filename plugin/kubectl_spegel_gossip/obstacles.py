@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from kubectl_spegel_gossip.kubectl import Json
+from kubectl_spegel_gossip.output import format_names
 from kubectl_spegel_gossip.pod_facts import last_at, own_events, waits_for
 from kubectl_spegel_gossip.pull_error import shortened
 
@@ -31,15 +32,103 @@ def node_trouble(pod: Json, events: Sequence[Json], node: Json | None) -> str:
     return ""
 
 
+def scheduling_obstacle(pod: Json) -> str:
+    """Say why a pod has no node."""
+    spec = pod["spec"]
+    if gates := [one["name"] for one in spec.get("schedulingGates", [])]:
+        return f"it has the scheduling {'gates' if gates[1:] else 'gate'} {format_names(gates)}"
+    if message := ending_of(pod) or _condition(pod, "PodScheduled").get("message", ""):
+        return str(message).rstrip(". ")
+    scheduler = spec.get("schedulerName", "default-scheduler")
+    return f"its scheduler {scheduler} has not reported on it, and may not be running"
+
+
+def ending_of(pod: Json) -> str:
+    """Quote why Kubernetes has ended a pod, as for a deadline or an eviction, if it has."""
+    return _quoted(pod["status"]) if pod["status"].get("phase") == "Failed" else ""
+
+
 def other_wait(pod: Json, events: Sequence[Json]) -> str:
-    """Quote what keeps a pod from running although it does not wait for an image, if anything does."""
-    status = pod["status"]
-    if status.get("phase") == "Failed" and status.get("reason"):
-        return _quoted(status)
-    if status.get("phase") == "Succeeded":
+    """Quote what keeps a pod from being ready although it does not wait for an image, if anything does."""
+    if pod["status"].get("phase") == "Succeeded":
         return ""
-    if obstacle := sandbox_obstacle(pod, own_events(pod, events)):
-        return _quoted(obstacle)
+    own = own_events(pod, events)
+    return (
+        ending_of(pod)
+        or _quoted(sandbox_obstacle(pod, own) or {})
+        or ("the pod is being deleted" if "deletionTimestamp" in pod["metadata"] else "")
+        or _hook_obstacle(pod, own)
+        or _container_obstacle(pod)
+        or _readiness_obstacle(pod, own)
+    )
+
+
+def _hook_obstacle(pod: Json, events: Sequence[Json]) -> str:
+    """The kubelet does not update a pod's status while a postStart hook runs, so only events show that."""
+    for container, status in _containers(pod):
+        if "postStart" not in container.get("lifecycle", {}) or "running" in status["state"]:
+            continue
+        latest = _latest_event(container, events, "Started", "FailedPostStartHook")
+        if latest.get("reason") == "FailedPostStartHook":
+            return f"the postStart hook of container {container['name']} has failed ({_quoted(latest)})"
+        if latest and waits_for(status) in {"ContainerCreating", "PodInitializing"}:
+            return f"container {container['name']} has started, and its postStart hook has not returned"
+    return ""
+
+
+def _readiness_obstacle(pod: Json, events: Sequence[Json]) -> str:
+    if _condition(pod, "Ready").get("status") != "False":
+        return ""
+    for container, status in _containers(pod):
+        has_probe = "readinessProbe" in container or "startupProbe" in container
+        if has_probe and "running" in status["state"] and not status.get("ready"):
+            failure = _latest_event(container, events, "Unhealthy").get("message", "").strip()
+            problem = f"container {container['name']} runs, but has not passed its probe"
+            return f"{problem} ({shortened(failure)})" if failure else problem
+    if _condition(pod, "ContainersReady").get("status") == "True":
+        for gate in (one["conditionType"] for one in pod["spec"].get("readinessGates", [])):
+            if (condition := _condition(pod, gate)).get("status") != "True":
+                state = (_quoted(condition) or "it is not True") if condition else "no controller has set it"
+                return f"its containers are ready, but its readiness gate {gate} is not ({state})"
+    return ""
+
+
+def unexplained_wait(pod: Json) -> str:
+    """Quote the condition of a pod that is not ready, although all its images have arrived."""
+    ready = _condition(pod, "Ready")
+    if ready.get("status") != "False" or pod["status"].get("phase") in {"Succeeded", "Failed"}:
+        return ""
+    return f"its images have arrived, and Kubernetes says only that it is not ready ({_quoted(ready)})"
+
+
+def _condition(pod: Json, kind: str) -> Json:
+    return next((one for one in pod["status"].get("conditions", []) if one["type"] == kind), {})
+
+
+def _containers(pod: Json) -> list[tuple[Json, Json]]:
+    """Return each container that has a status, with that status, in the order in which they start."""
+    statuses = {
+        one["name"]: one
+        for kind in ("initContainerStatuses", "containerStatuses")
+        for one in pod["status"].get(kind, [])
+    }
+    containers = [*pod["spec"].get("initContainers", []), *pod["spec"]["containers"]]
+    return [(one, statuses[one["name"]]) for one in containers if one["name"] in statuses]
+
+
+def _latest_event(container: Json, events: Sequence[Json], *reasons: str) -> Json:
+    """Of two events in the same second, the one with the later of the `reasons` counts."""
+    suffix = f"{{{container['name']}}}"
+    found = [
+        one
+        for one in events
+        if one.get("reason") in reasons and one["involvedObject"].get("fieldPath", "").endswith(suffix)
+    ]
+    return max(found, key=lambda one: (last_at(one), reasons.index(one["reason"])), default={})
+
+
+def _container_obstacle(pod: Json) -> str:
+    status = pod["status"]
     for kind, noun in (("initContainerStatuses", "init container"), ("containerStatuses", "container")):
         sidecars = {one["name"] for one in pod["spec"].get("initContainers", []) if one.get("restartPolicy")}
         for one in status.get(kind, []):
@@ -59,8 +148,7 @@ def other_wait(pod: Json, events: Sequence[Json]) -> str:
 
 def sandbox_obstacle(pod: Json, events: Sequence[Json]) -> Json | None:
     """Return the kubelet's latest warning about a pod that has no sandbox, such as one about a volume."""
-    conditions = {one["type"]: one["status"] for one in pod["status"].get("conditions", [])}
-    has_sandbox = conditions.get("PodReadyToStartContainers") == "True"
+    has_sandbox = _condition(pod, "PodReadyToStartContainers").get("status") == "True"
     if has_sandbox or pod["status"].get("phase") not in {"Pending", "Running"}:
         return None
     # That condition can lag, or be turned off. So a later pull or start also shows that the sandbox exists.

@@ -12,7 +12,12 @@ import click
 PROGRAM: Final = "kubectl spegel-gossip"
 INDENT: Final = " " * 6
 
-_MARKS: Final = {"ok": ("ok    ", "green"), "warn": ("warn  ", "yellow"), "fail": ("FAIL  ", "red")}
+_MARKS: Final = {
+    "ok": ("ok    ", "green"),
+    "wait": ("wait  ", None),
+    "warn": ("warn  ", "yellow"),
+    "fail": ("FAIL  ", "red"),
+}
 _SHOWN_NAMES: Final = 4
 
 
@@ -21,7 +26,7 @@ def print_line(text: str = "", *, err: bool = False, colour: str | None = None) 
 
 
 def print_level(level: str, text: str) -> None:
-    """Print a line that starts with ok, warn or FAIL."""
+    """Print a line that starts with ok, wait, warn or FAIL."""
     click.echo(_styled(*_MARKS[level]) + printable(text))
 
 

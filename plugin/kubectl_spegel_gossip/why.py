@@ -13,9 +13,21 @@ from kubectl_spegel_gossip import session
 from kubectl_spegel_gossip.causes import BY_CODE
 from kubectl_spegel_gossip.diagnosis import SLOW_SECONDS, Diagnosis, diagnose, record_of
 from kubectl_spegel_gossip.kubectl import ForbiddenError, Json, Kubectl, field_selector, unix_time
-from kubectl_spegel_gossip.kubelet import KubeletPull, PullState, missing_pull_secrets, pulls_of
+from kubectl_spegel_gossip.kubelet import (
+    KubeletPull,
+    PullState,
+    last_pull_error,
+    missing_pull_secrets,
+    pulls_of,
+)
 from kubectl_spegel_gossip.mirror_account import MirrorAccount
-from kubectl_spegel_gossip.obstacles import node_trouble, other_wait
+from kubectl_spegel_gossip.obstacles import (
+    ending_of,
+    node_trouble,
+    other_wait,
+    scheduling_obstacle,
+    unexplained_wait,
+)
 from kubectl_spegel_gossip.output import (
     INDENT,
     PROGRAM,
@@ -56,18 +68,17 @@ def why(target: Target, pod: str, *, as_json: bool) -> int:
     found = _find_pod(kubectl, pod, target.namespace or kubectl.default_namespace)
     name, namespace = found["metadata"]["name"], found["metadata"]["namespace"]
     if not (node := found["spec"].get("nodeName")):
-        conditions = found["status"].get("conditions", [])
-        cause = next((f" ({one['message'].rstrip('. ')})" for one in conditions if one.get("message")), "")
+        cause = scheduling_obstacle(found)
         remedy = f"see `kubectl -n {namespace} describe pod {name}`"
         if "untolerated taint" in cause and (tainted := _tainted_nodes(target)):
             names = format_names(tainted)
             remedy = f"the startup taint is on {names}, and `{PROGRAM} doctor` says if it is overdue"
-        raise click.ClickException(f"pod {name} has no node yet{cause}, so nothing was pulled: {remedy}")
+        raise click.ClickException(
+            f"pod {name} has no node yet ({cause}), so no image is the cause: {remedy}"
+        )
     found, events, accounts, diagnoses = _observe(target, found)
     secrets = missing_pull_secrets(found, events or [])
-    needs_image = any(diagnosis.state in _UNFINISHED for diagnosis in diagnoses)
-    trouble = _node_trouble(kubectl, found, events or [])
-    waiting_for = trouble or ("" if needs_image else other_wait(found, events or []))
+    label, waiting_for = _obstacle(kubectl, found, events or [], diagnoses)
     held = _taint_wait(kubectl, found, node)
     note = _note_on_rights(has_events=events is not None, has_node=held is not None, accounts=accounts)
     if as_json:
@@ -88,8 +99,7 @@ def why(target: Target, pod: str, *, as_json: bool) -> int:
             # A taint that was removed by hand leaves no event, so its wait shows only here.
             print_line(f"it waited {format_seconds(unscheduled)} to be scheduled, before any pull")
         if waiting_for:
-            label = "its status may be out of date: " if trouble else "it is not waiting for an image: "
-            print_wrapped(label, waiting_for.replace("\n", " "))
+            print_wrapped(f"{label}: ", waiting_for.replace("\n", " "))
         for diagnosis in diagnoses:
             print_diagnosis(diagnosis, has_events=events is not None)
         _print_missing(secrets, diagnoses)
@@ -139,12 +149,29 @@ def _spread(accounts: Sequence[MirrorAccount]) -> float:
     return max(times) - min(times) if times else 0.0
 
 
+def _obstacle(
+    kubectl: Kubectl, pod: Json, events: Sequence[Json], diagnoses: Sequence[Diagnosis]
+) -> tuple[str, str]:
+    """Return a label, and what keeps the pod from being ready other than a pull, or ""."""
+    if trouble := _node_trouble(kubectl, pod, events):
+        return "its status may be out of date", trouble
+    if ending := ending_of(pod):
+        return "it has ended", ending
+    states = {diagnosis.state for diagnosis in diagnoses}
+    if states & _UNFINISHED:
+        return "", ""
+    fallback = "" if PullState.WAITING in states else unexplained_wait(pod)
+    return "it is not waiting for an image", other_wait(pod, events) or fallback
+
+
 def _node_trouble(kubectl: Kubectl, pod: Json, events: Sequence[Json]) -> str:
     status = pod["status"]
     is_ready = any(one["type"] == "Ready" and one["status"] == "True" for one in status.get("conditions", []))
     if is_ready or status.get("phase") in {"Succeeded", "Failed"}:
         return ""
     nodes = kubectl.items_if_allowed("nodes", field_selector("metadata.name", pod["spec"]["nodeName"]))
+    if nodes == []:
+        return f"node {pod['spec']['nodeName']} does not exist"
     return node_trouble(pod, events, nodes[0] if nodes else None)
 
 
@@ -228,11 +255,22 @@ def _find_pod(kubectl: Kubectl, text: str, namespace: str) -> Json:
     elsewhere = kubectl.items_if_allowed("pods", field_selector("metadata.name", name))
     if elsewhere:
         remedy = f"add -n {elsewhere[0]['metadata']['namespace']}"
+    elif error := _error_of_deleted(kubectl, name, namespace):
+        remedy = error
     elif near := _similar_pods(kubectl, name, namespace):
         remedy = f"did you mean {near[0]}?"
     else:
         remedy = "find it with `kubectl get pods -A`, and give its namespace with -n"
     raise click.ClickException(f"there is no pod {name} in namespace {namespace}: {remedy}")
+
+
+def _error_of_deleted(kubectl: Kubectl, name: str, namespace: str) -> str:
+    """A Job deletes its pods when its deadline expires, but their events stay for a while."""
+    events = kubectl.items_if_allowed(
+        "events", field_selector("involvedObject.name", name), namespace=namespace
+    )
+    error = last_pull_error(events or [])
+    return error and f"it has been deleted, and its last pull had failed: {error}"
 
 
 def _similar_pods(kubectl: Kubectl, name: str, namespace: str) -> list[str]:
@@ -352,6 +390,11 @@ def print_diagnosis(diagnosis: Diagnosis, *, has_events: bool) -> None:
     }
     if not has_events:
         waits |= {PullState.WAITING: "the container has not started yet", PullState.UNKNOWN: "unknown"}
+    if diagnosis.is_abandoned:
+        waits |= {
+            PullState.FAILED: "until the pod ended, and the pull had failed",
+            PullState.UNKNOWN: "unknown",
+        }
     fields = {
         "waited": waits[diagnosis.state],
         "source": diagnosis.source,
@@ -366,7 +409,8 @@ def print_diagnosis(diagnosis: Diagnosis, *, has_events: bool) -> None:
         "the pod's sandbox" if diagnosis.is_sandbox else "a volume"
     )
     print_line()
-    print_level(diagnosis.level, f"{diagnosis.image} ({users})")
+    is_open = diagnosis.level == "ok" and diagnosis.state is PullState.PULLING
+    print_level("wait" if is_open else diagnosis.level, f"{diagnosis.image} ({users})")
     for name, text in (*fields.items(), *findings):
         if text:
             local = text if name == "error" else text.replace("`spegel-gossip ", f"`{PROGRAM} ")

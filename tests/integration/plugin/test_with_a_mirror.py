@@ -152,7 +152,9 @@ def test_why_shows_only_the_wait_to_a_user_who_may_not_read_the_nodes_events(clu
 
 def test_doctor_and_why_name_a_tainted_node_whether_or_not_a_mirror_runs(cluster, plugin):
     pending = workload("app", node="")
-    pending["status"]["conditions"] = [{"message": "1 node(s) had untolerated taint(s)."}]
+    pending["status"]["conditions"] = [
+        {"type": "PodScheduled", "status": "False", "message": "1 node(s) had untolerated taint(s)."}
+    ]
     nodes = [node("n1"), node("n2", taints=[{"key": DEFAULT_TAINT, "effect": "NoSchedule"}])]
     cluster.set(nodes=nodes)
     installed = plugin.run("doctor")
