@@ -6,6 +6,7 @@ place         0  1  2  3  4
 prefetch      x  x
 top              x  x
 doctor, why   x  x  x  x
+cover         x  x  x  x
 all others    x  x  x  x  x
 """
 
@@ -48,6 +49,7 @@ _BY_COMMAND: Final = {
     "top": CommandLimit((2, 1), is_lasting=True),
     "doctor": _PROBING,
     "why": _PROBING,
+    "cover": _PROBING,
     # It starts no program in the pod, so its places are small ones of its own.
     "dashboard": CommandLimit((5, 6, 7), is_lasting=True),
     "pause": _URGENT,

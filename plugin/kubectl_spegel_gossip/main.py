@@ -25,7 +25,7 @@ BROKEN_PIPE: Final = 141
 SECTIONS: Final = {
     "Start here": ("doctor", "why", "dashboard", "images", "status"),
     "In an incident": ("pause", "resume", "outage", "purge"),
-    "Run the cluster": ("prefetch", "keyring", "hosts"),
+    "Run the cluster": ("cover", "prefetch", "keyring", "hosts"),
     "Look closer": ("top", "explain", "members", "holders", "leases", "ring", "version"),
 }
 

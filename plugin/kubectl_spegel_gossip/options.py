@@ -63,7 +63,7 @@ def target_options() -> list[click.Parameter]:
             "-n",
             "--namespace",
             metavar="NAME",
-            help="The release's namespace, detected by default. For `why`, the pod's namespace.",
+            help="The release's namespace, detected by default. For `why` and `cover`, that of the pods.",
             shell_complete=completer(_namespaces),
         ),
         _TargetOption(

@@ -39,6 +39,7 @@ class SecretError(ValueError):
     def __init__(self, fact: str, remedy: str) -> None:
         super().__init__(f"{fact}: {remedy}")
         self.fact = fact
+        self.remedy = remedy
 
 
 class InvalidSecretError(SecretError):
@@ -55,16 +56,20 @@ def read_logins(target: Target, name: str, image: str) -> bytes:
         secret = target.kubectl.secret(parts[2], namespace=namespace)
         if secret is None:
             raise SecretError("does not exist", f"see `kubectl get secrets --namespace {namespace}`")  # noqa: TRY301
-        logins = [{"username": user, "password": password} for user, password in logins_for(secret, image)]
+        logins = logins_for(secret, image)
     except SecretError as exc:
         raise click.ClickException(f"the Secret {name} {exc}") from None
     except click.ClickException as exc:
         raise click.ClickException(f"cannot read the Secret {name}: {exc.message}") from None
-    if len(encoded := json.dumps(logins).encode()) > MAX_LOGINS_BYTES:
+    if len(encoded := encode_logins(logins)) > MAX_LOGINS_BYTES:
         raise click.ClickException(
             f"the Secret {name} has over {MAX_LOGINS_BYTES} bytes of logins for this image: remove some"
         )
     return encoded
+
+
+def encode_logins(logins: Iterable[Login]) -> bytes:
+    return json.dumps([{"username": user, "password": password} for user, password in logins]).encode()
 
 
 def logins_for(secret: Json, image: str) -> list[Login]:

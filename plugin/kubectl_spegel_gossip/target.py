@@ -27,8 +27,8 @@ class Target:
             release_name=self.release_name or str(self.release),
         )
 
-    def on_node(self, node: str) -> Target:
-        """Return a target for a node's mirror in any namespace, which needs no second login."""
+    def on_node(self, node: str | None) -> Target:
+        """Return a target for one mirror, or for any, in any namespace. It needs no second login."""
         target = replace(self, namespace=None, node=node)
         vars(target)["kubectl"] = self.kubectl
         return target

@@ -64,6 +64,8 @@ _CREDENTIALS = (
 @click.option("--stdin-secret", hidden=True)
 # It sends the names of the Nodes that match its --selector in this flag, joined by commas.
 @click.option("--selected-nodes", hidden=True)
+# Its `cover` sends a pod's logins on standard input too, and in this flag how many of them may pull IMAGE.
+@click.option("--grant-tries", type=click.IntRange(min=0), hidden=True)
 @admin_options
 def prefetch(
     *,
@@ -74,6 +76,7 @@ def prefetch(
     force: bool,
     stdin_secret: str | None,
     selected_nodes: str | None,
+    grant_tries: int | None,
     as_json: bool,
     socket: Path,
 ) -> None:
@@ -85,6 +88,10 @@ def prefetch(
     Ctrl-C cancels the prefetch. The exit code is 1 if any node fails.
     """
     name = reference_argument(image)
+    if grant_tries is not None:
+        request = {"image": str(name), "logins": sys.stdin.read(MAX_LOGINS_BYTES), "tries": str(grant_tries)}
+        print_json(admin_post(socket, "/prefetch/grant", request))
+        return
     arguments = {"image": str(name), "nodes": nodes, "at_once": str(at_once)}
     if selected_nodes is not None:
         arguments["selected"] = selected_nodes

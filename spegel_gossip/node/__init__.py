@@ -15,6 +15,7 @@ advertising   chooses the addresses and zone to advertise
 labels        follows this Node's labels, for `--warm-on`
 blob_probes   probes a registry for a late pull
 commands      handlers for `keyring` and `prefetch`
+earning       earns a grant for the plugin's `cover`
 declarations  handlers for `pause`, `resume`, `outage` and `purge`
 ledger        feeds the pull ledger, and passes its reports to diagnostics
 membership    wiring for gossip and the transports between nodes

@@ -20,6 +20,7 @@ from spegel_gossip.interfaces.routing import Peer
 from spegel_gossip.net.wire.credentials import Credentials
 from spegel_gossip.net.wire.keyring import Keyring, KeyringChangeError, KeyringFile, fingerprint
 from spegel_gossip.node.assembly import Parts
+from spegel_gossip.node.earning import Earned, Earner
 from spegel_gossip.node.prefetching import make_private_images
 from spegel_gossip.node.tasks import Supervisor
 from spegel_gossip.oci.reference import Reference
@@ -120,6 +121,16 @@ class PrefetchControl:
         return _campaign_shape(
             self.campaigns.begin(image, nodes, at_once=int(at_once), logins=logins, is_forced=is_forced)
         )
+
+    async def earn_grant(self, arguments: Mapping[str, str]) -> Earned:
+        image, tries = Reference.parse(arguments.get("image", "")), arguments.get("tries", "")
+        if image.digest is None or not (tries.isascii() and tries.isdigit()):
+            raise ArgumentError("a grant needs an image with a digest, and a number of tries")
+        if self.jobs.private is None:
+            raise ArgumentError("this node serves an image layout, so no pod pulls through it")
+        logins = [] if arguments.get("logins") == "[]" else _parse_logins(arguments.get("logins", ""))
+        earner = Earner(self._parts.resolver, self.jobs.private)
+        return await earner.earn(image, image.digest, logins, tries=int(tries))
 
     async def show(self, query: Mapping[str, str]) -> PrefetchShape:
         """Return the progress of prefetch `query["id"]`. A prefetch that is not polled gets cancelled."""

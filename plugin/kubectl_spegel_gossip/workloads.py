@@ -1,0 +1,126 @@
+"""Finds the images that pods need, and the logins with which the kubelet would pull each image."""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from kubectl_spegel_gossip.kubectl import ForbiddenError, Json
+from kubectl_spegel_gossip.output import format_names
+from kubectl_spegel_gossip.pod_login import describe_missing
+from kubectl_spegel_gossip.pull_secrets import InvalidSecretError, Login, SecretError, full_name, logins_for
+
+_KINDS: Final = {"initContainers": "initContainerStatuses", "containers": "containerStatuses"}
+
+type ReadSecret = Callable[[str, str], Json | ForbiddenError | None]
+"""Returns the Secret with a namespace and a name, or None if it does not exist."""
+
+
+@dataclass(eq=False)
+class Need:
+    """An image that the pods of one namespace pull with the same pull secrets."""
+
+    namespace: str
+    image: str
+    secrets: tuple[str, ...]
+    pods: list[str] = field(default_factory=list)
+
+    nodes: list[tuple[str, str]] = field(default_factory=list)
+    """The node of each container that was created from the image, and the digest that it has got."""
+
+
+@dataclass(frozen=True)
+class Keyring:
+    """What a need's pull secrets offer for its image."""
+
+    logins: tuple[Login, ...] = ()
+
+    problem: tuple[str, str] | None = None
+    """Why the kubelet may have fewer logins, or others, and the remedy."""
+
+    is_invalid: bool = False
+    """Whether the kubelet cannot parse a Secret, and so pulls no image at all."""
+
+    is_partial: bool = False
+    """Whether the user may not read a Secret, which the kubelet can."""
+
+    @property
+    def is_usable(self) -> bool:
+        """If False, there is a `problem`. containerd's own login cannot stand in for an unread Secret."""
+        return not self.is_invalid and bool(self.logins or not self.is_partial)
+
+
+def needs_of(pods: Sequence[Json], accounts: Sequence[Json]) -> list[Need]:
+    """Return what the pods that have not ended need, sorted by namespace and image."""
+    by_name = {(one["metadata"]["namespace"], one["metadata"]["name"]): one for one in accounts}
+    needs: dict[tuple[str, str, tuple[str, ...]], Need] = {}
+    for pod in pods:
+        metadata = pod["metadata"]
+        if pod["status"].get("phase") in {"Succeeded", "Failed"} or "deletionTimestamp" in metadata:
+            continue
+        namespace = metadata["namespace"]
+        account = by_name.get((namespace, pod["spec"].get("serviceAccountName", "default")), {})
+        for secrets in _secret_lists(pod, account):
+            for image, digest in _images(pod):
+                need = needs.setdefault((namespace, image, secrets), Need(namespace, image, secrets))
+                if metadata["name"] not in need.pods[-1:]:
+                    need.pods.append(metadata["name"])
+                if digest:
+                    need.nodes.append((pod["spec"]["nodeName"], digest))
+    return [needs[key] for key in sorted(needs)]
+
+
+def _secret_lists(pod: Json, account: Json) -> list[tuple[str, ...]]:
+    """Return the pod's pull secrets, and those that its replacement would get if they differ.
+
+    A pod that names no pull secret gets those that its service account has when the pod is created. No
+    client manages the field then.
+    """
+    own, inherited = _secret_names(pod["spec"]), _secret_names(account)
+    managed = (one.get("fieldsV1", {}).get("f:spec", {}) for one in pod["metadata"].get("managedFields", []))
+    if not inherited or (own and any("f:imagePullSecrets" in fields for fields in managed)):
+        return [own]
+    return list(dict.fromkeys(filter(None, [own, inherited])))
+
+
+def _secret_names(owner: Json) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(one["name"] for one in owner.get("imagePullSecrets", []) if one.get("name")))
+
+
+def _images(pod: Json) -> Iterator[tuple[str, str]]:
+    """Yield each image that the kubelet may pull for the pod, with its digest on the pod's node or ""."""
+    spec = pod["spec"]
+    for kind, status_kind in _KINDS.items():
+        ids = {one["name"]: one.get("imageID", "") for one in pod["status"].get(status_kind, [])}
+        for container in spec.get(kind, []):
+            if container.get("imagePullPolicy") != "Never":
+                yield full_name(container["image"]), ids.get(container["name"], "").partition("@")[2]
+    for volume in spec.get("volumes", []):
+        if "image" in volume and volume["image"].get("pullPolicy") != "Never":
+            yield full_name(volume["image"]["reference"]), ""
+
+
+def keyring_of(need: Need, read_secret: ReadSecret) -> Keyring:
+    logins: list[Login] = []
+    missing, forbidden, useless = [], [], []
+    for name in need.secrets:
+        secret = read_secret(need.namespace, name)
+        if secret is None:
+            missing.append(name)
+        elif isinstance(secret, ForbiddenError):
+            forbidden.append(name)
+        else:
+            try:
+                logins += logins_for(secret, need.image)
+            except InvalidSecretError as exc:
+                return Keyring(problem=(f"the pull secret {name} {exc.fact}", exc.remedy), is_invalid=True)
+            except SecretError as exc:
+                useless.append((f"the pull secret {name} {exc.fact}", exc.remedy))
+    problem = None
+    if forbidden:
+        remedy = f"run the command with the right to get secrets in namespace {need.namespace}"
+        problem = f"you may not read the pull secret {format_names(forbidden)}", remedy
+    elif missing:
+        problem = f"the pull secret {format_names(missing)} does not exist", describe_missing(missing)[1]
+    elif useless and not logins:
+        problem = useless[0]
+    return Keyring(tuple(dict.fromkeys(logins)), problem, is_partial=bool(forbidden))

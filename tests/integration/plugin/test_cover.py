@@ -1,0 +1,228 @@
+"""What `cover` asks of which mirror, and what it concludes. tests/e2e/logins has the node's side."""
+
+import base64
+import json
+from types import SimpleNamespace
+
+import pytest
+
+from fakes.kube_objects import mirror_pod, workload
+from kubectl_spegel_gossip import earning, session
+
+OLD, NEW = "sha256:" + "0" * 64, "sha256:" + "1" * 64
+
+
+def row(name, cause="no-login", *, digest=OLD, moved_to="", holders=("n1",)):
+    cover = {"": "covered", "known-logins": "logins", "platform": "partial"}.get(cause, "none")
+    words = {"reason": f"reason of {cause}", "remedy": f"remedy of {cause}"}
+    place = {"name": name, "digest": digest, "moved_to": moved_to, "holders": holders}
+    return place | words | {"cover": cover, "cause": cause}
+
+
+def secret(name, password, host="r.io"):
+    config = json.dumps({"auths": {host: {"username": "ada", "password": password}}})
+    data = {".dockerconfigjson": base64.b64encode(config.encode()).decode()}
+    metadata = {"name": name, "namespace": "shop"}
+    return {"metadata": metadata, "type": "kubernetes.io/dockerconfigjson", "data": data}
+
+
+def pod(name, image, *secrets, node="n1", **spec):
+    found = workload(image, node=node)
+    found["metadata"] |= {"name": name, "uid": name}
+    found["spec"] |= spec | {"imagePullSecrets": [{"name": one} for one in secrets]}
+    found["status"]["containerStatuses"][0]["imageID"] = f"r.io/app@{OLD}"
+    return found
+
+
+class Mirrors:
+    """Stands in for the commands in the pods. The registry accepts the password `right`."""
+
+    def __init__(self):
+        self.rows, self.pulls, self.rests, self.grants = [], [], [], set()
+        self.old_nodes, self.failure = set(), ""
+
+    def run(self, _kubectl, mirrors, arguments, *, stdin=b"", **_):
+        node = mirrors[0].node
+        if arguments[0] == "images":
+            granted = {image.partition("@")[0] for image, _ in self.grants}
+            rows = [
+                row(one["name"], "known-logins", digest=one["digest"], moved_to=one["moved_to"])
+                if one["cause"] == "no-login" and one["name"].partition(":")[0] in granted
+                else one
+                for one in self.rows
+            ]
+            answer = {"images": rows} | ({} if node in self.old_nodes else {"uncovered": 0})
+        elif node in self.old_nodes:
+            return session.Outcome(2, b"", b"no such option", node, 0)
+        else:
+            passwords = [one["password"] for one in json.loads(stdin)]
+            answer = self._earn(node, arguments[-1], passwords, int(arguments[1].partition("=")[2]))
+        return session.Outcome(0, json.dumps(answer).encode(), b"", node, 0)
+
+    def _earn(self, node, image, passwords, tries):
+        report = {"outcome": "untried", "detail": "", "login": None, "refused": [], "rest_s": 0}
+        if any((image, one) in self.grants for one in passwords):
+            return report | {"outcome": "known"}
+        for index, password in enumerate(passwords[:tries]):
+            self.pulls.append((node, image, password))
+            report |= {"outcome": self.failure or "unauthorised", "rest_s": 15}
+            if self.failure:
+                break
+            if password == "right":  # noqa: S105 - a test's
+                self.grants.add((image, password))
+                return report | {"outcome": "earned", "login": index}
+            report["refused"].append(index)
+        return report if passwords else report | {"outcome": "no-secret"}
+
+
+@pytest.fixture
+def mirrors(cluster, monkeypatch):
+    mirrors = Mirrors()
+    monkeypatch.setattr(session, "run", mirrors.run)
+    monkeypatch.setattr(earning, "time", SimpleNamespace(sleep=mirrors.rests.append, monotonic=lambda: 0))
+    cluster.set(secrets=[secret("right", "right"), secret("wrong", "wrong"), secret("other", "x", "q.io")])
+    return mirrors
+
+
+@pytest.fixture
+def cover(cluster, plugin):
+    def run(*pods, flags=(), new_image="mirror:new"):
+        own = [mirror_pod("n1"), mirror_pod("n2")]
+        own[1]["spec"]["containers"][0]["image"] = new_image
+        cluster.set(pods=[*own, *pods])
+        return plugin.run("cover", "-A", *flags)
+
+    return run
+
+
+def test_hundreds_of_pods_cost_one_pull_for_each_image_and_login(mirrors, cover):
+    mirrors.rows = [row("r.io/app:v1"), row("r.io/setup:v1"), row("docker.io/library/nginx:latest", "")]
+    setup = [{"name": "setup", "image": "r.io/setup:v1"}, {"name": "web", "image": "nginx"}]
+    pods = [pod(f"api-{number}", "r.io/app:v1", "right", initContainers=setup) for number in range(300)]
+    done = pod("done", "r.io/gone:v1")
+    done["status"]["phase"] = "Succeeded"
+
+    result = cover(*pods, pod("alike", f"r.io/app:v1@{OLD}", "right", "other"), done)
+
+    assert mirrors.pulls == [("n1", f"r.io/{name}@{OLD}", "right") for name in ("app", "setup")]
+    assert mirrors.rests == [0, 15]
+    assert (result.code, result.stdout.startswith("301 of 301 pods")) == (0, True), result.stdout
+    assert "[3/3] shop: r.io/setup:v1: earned cover" in result.stderr
+
+
+def test_a_moved_tag_earns_cover_for_the_image_that_an_outage_would_serve(mirrors, cover):
+    mirrors.rows = [row("r.io/app:v1", digest=NEW, holders=["n2"]), row("r.io/app:v1", moved_to=NEW)]
+
+    assert cover(pod("api", "r.io/app:v1", "right")).code == 0
+    assert mirrors.pulls == [("n2", f"r.io/app@{NEW}", "right")]
+
+
+@pytest.mark.parametrize(
+    ("is_own", "passwords"), [(True, ["wrong"]), (False, ["right", "wrong"])], ids=["own", "inherited"]
+)
+def test_the_service_accounts_secret_counts_unless_the_pod_names_its_own(
+    cluster, mirrors, cover, is_own, passwords
+):
+    metadata = {"name": "default", "namespace": "shop"}
+    cluster.set(serviceaccounts=[{"metadata": metadata, "imagePullSecrets": [{"name": "right"}]}])
+    mirrors.rows, api = [row("r.io/app:v1")], pod("api", "r.io/app:v1", "wrong")
+    api["metadata"]["managedFields"] = [
+        {"fieldsV1": {"f:spec": {"f:imagePullSecrets": {}} if is_own else {}}}
+    ]
+
+    cover(api)
+
+    assert [password for *_, password in mirrors.pulls] == passwords
+
+
+@pytest.mark.parametrize(
+    ("secrets", "cause", "words"),
+    [
+        (["wrong"], "known-logins", "the registry rejects the pod's login"),
+        (["none"], "known-logins", "the pull secret none does not exist"),
+        (["other"], "known-logins", "the pull secret other has no entry for r.io/app"),
+        ([], "known-logins", "credential provider"),
+        (["right"], "private", "remedy of private"),
+        (["right"], "platform", "remedy of platform"),
+    ],
+)
+def test_a_gap_gets_its_reason_and_the_exit_code(mirrors, cover, secrets, cause, words):
+    mirrors.rows = [row("r.io/app:v1", cause)]
+
+    result = cover(pod("api", "r.io/app:v1", *secrets))
+
+    assert (result.code, words in result.stdout, "0 of 1 pod " in result.stdout) == (1, True, True)
+    assert not (cause == "private" and mirrors.pulls)
+
+
+def test_an_invalid_secret_is_a_gap_even_for_a_public_image(cluster, mirrors, cover):
+    cluster.set(secrets=[secret("bad", "") | {"data": {".dockerconfigjson": "e30x"}}])
+    mirrors.rows = [row("r.io/app:v1", "")]
+
+    assert "the pull secret bad has no Docker config" in cover(pod("api", "r.io/app:v1", "bad")).stdout
+
+
+def test_a_secret_that_the_operator_may_not_read_is_named(cluster, mirrors, cover):
+    cluster.set(rights=[["pods", ""]])
+    mirrors.rows = [row("r.io/app:v1")]
+
+    result = cover(pod("api", "r.io/app:v1", "right"))
+
+    assert (result.code, "you may not read the pull secret right" in result.stdout) == (1, True)
+    assert ("you may not list service accounts" in result.stderr, "[1/1]" in result.stderr) == (True, False)
+
+
+def many(mirrors, *secrets):
+    mirrors.rows = [row(f"r.io/app{number}:v1") for number in range(5)]
+    return [pod(f"api-{number}", one["name"], *secrets) for number, one in enumerate(mirrors.rows)]
+
+
+@pytest.mark.parametrize(
+    ("secrets", "passwords"),
+    [(["wrong"], ["wrong"] * earning.MAX_REFUSALS), (["wrong", "right"], ["wrong", *["right"] * 5])],
+)
+def test_a_rejected_login_is_not_tried_for_every_image(mirrors, cover, secrets, passwords):
+    cover(*many(mirrors, *secrets))
+
+    assert [password for *_, password in mirrors.pulls] == passwords
+
+
+@pytest.mark.parametrize("failure", ["registry_down", "timed_out", "rate_limited"])
+def test_a_failing_registry_gets_one_pull_and_earlier_grants_still_count(mirrors, cover, failure):
+    mirrors.failure, mirrors.grants = failure, {(f"r.io/app4@{OLD}", "right")}
+
+    images = json.loads(cover(*many(mirrors, "right"), flags=["--json"]).stdout)["images"]
+
+    assert len(mirrors.pulls) == 1
+    assert [one["is_covered"] for one in images] == [False] * 4 + [True]
+    assert len({one["reason"] for one in images[:4]}) == 1
+
+
+def test_a_dry_run_pulls_nothing(mirrors, cover):
+    result = cover(*many(mirrors, "right"), flags=["--dry-run"])
+
+    assert (result.code, mirrors.pulls, "without --dry-run" in result.stdout) == (1, [], True)
+
+
+def test_a_node_of_the_previous_release_is_passed_over(mirrors, cover):
+    mirrors.old_nodes = {"n1"}
+    mirrors.rows = [row("r.io/app:v1", holders=["n1", "n2"]), row("r.io/lone:v1")]
+
+    result = cover(pod("api", "r.io/app:v1", "right"), pod("lone", "r.io/lone:v1", "right"))
+
+    assert mirrors.pulls == [("n2", f"r.io/app@{OLD}", "right")]
+    assert (result.code, "node n1 runs an older release" in result.stdout) == (1, True)
+
+
+def test_a_namespace_without_pods_is_no_all_clear(mirrors, plugin):
+    result = plugin.run("cover", "-n", "shpo")
+
+    assert (result.code, "there is no pod in namespace shpo" in result.stderr) == (1, True)
+
+
+def test_a_cluster_of_the_previous_release_is_told_to_upgrade(mirrors, cover):
+    mirrors.old_nodes = {"n1", "n2"}
+
+    result = cover()
+
+    assert (result.code, "upgrade them" in result.stderr) == (1, True)
