@@ -30,7 +30,7 @@ def test_a_rotated_secret_earns_a_grant_for_an_image_from_before_the_install(lab
     lab.start_nodes(POLICY, nodes=[a, b])
     wait_until(lambda: name in cover_of(a)["summary"], what="doctor's warning", logs=[a.log])
     assert cover_of(a)["level"] == "warn"
-    assert "prefetch --secret" in cover_of(a)["remedy"]
+    assert "spegel-gossip cover" in cover_of(a)["remedy"]
     tokens.login = ROTATED
 
     assert pull(a, name, WRONG).image_id is None
