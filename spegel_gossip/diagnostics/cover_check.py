@@ -7,6 +7,7 @@ from typing import Final, NoReturn
 import trio
 
 from spegel_gossip.diagnostics.cluster.inventory import ImageInventory
+from spegel_gossip.diagnostics.cluster.reports import ReportedImage
 from spegel_gossip.diagnostics.cover import CoverGap, CoverState, import_remedy, outage_findings, remedy_for
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.oci.reference import Reference
@@ -50,7 +51,7 @@ class CoverCheck:
         while (images := await self._inventory.images(with_use=with_use)) is None:
             await trio.lowlevel.checkpoint()
         # Only the cluster's list can judge a tag that has moved.
-        gaps = [(image, CoverGap.of_code(image.gap)) for image in images if not image.moved_to]
+        gaps = [(image, _gap_of(image)) for image in images if not image.moved_to]
         self._without_login = [Reference.parse(one.name) for one, gap in gaps if gap is CoverGap.NO_LOGIN]
         self._used = None
         if with_use:
@@ -73,6 +74,15 @@ class CoverCheck:
         ]
         warnings = [one for one in found if one.level is not Level.OK]
         return warnings or [Check.COVER.ok("; ".join(one.summary for one in found))]
+
+
+def _gap_of(image: ReportedImage) -> CoverGap:
+    """This node cannot tell whether another node has the layers that it lacks."""
+    gap = CoverGap.of_code(image.gap)
+    is_in_doubt = not image.is_complete and (
+        gap.state.is_covered or gap in {CoverGap.INCOMPLETE, CoverGap.WITHHELD}
+    )
+    return CoverGap.UNASSESSED if is_in_doubt else gap
 
 
 def _login_finding(names: list[Reference]) -> Iterator[Finding]:

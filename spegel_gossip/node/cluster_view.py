@@ -58,6 +58,7 @@ class Reporter:
             parts.resolver.catalog.current,
             forecaster.forecast,
             self._idle_manifests,
+            parts.repositories.is_offered,
         )
         self.traffic = Traffic(
             parts.config.node_name,

@@ -185,7 +185,7 @@ class ClusterCatalog:
         forecast = meant.names.get(tag) or _Name(CoverGap.UNASSESSED)
         gap = CoverGap.IMPORT if key in self._imported else forecast.gap
         moved = "" if current == digest else f"tag moved to {current.partition(':')[2][:12]}, which has "
-        if not meant.count:
+        if not meant.count and gap is not CoverGap.WITHHELD:
             return CoverGap.MOVED if moved else CoverGap.INCOMPLETE, moved + CoverGap.INCOMPLETE.reason
         if gap.state.is_uncovered:
             return gap, gap.reason

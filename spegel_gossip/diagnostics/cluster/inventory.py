@@ -51,6 +51,9 @@ class _Contents:
     platforms: tuple[str, ...] = ()
     other_platforms: tuple[str, ...] = ()
     manifests: tuple[Digest, ...] = ()
+    parts: tuple[Digest, ...] = ()
+    """The configs and layers of the complete platforms."""
+
     present: list[Digest] = field(default_factory=list)
     absent: list[Digest] = field(default_factory=list)
 
@@ -75,14 +78,17 @@ class ImageInventory:
         current: Callable[[Reference, Digest], tuple[Digest, int]] = lambda _name, digest: (digest, 0),
         forecast: Forecasts = _no_forecasts,
         idle_manifests: Callable[[], Awaitable[Container[Digest]]] = _no_manifests,
+        is_offered: Callable[[str, Digest], bool] = lambda _repository, _digest: True,
     ) -> None:
         """`spares` returns more images to list, each of which may be another version of a local tag.
 
         `current` returns the digest that a local image's tag means now, and the version of that knowledge.
         `idle_manifests` returns the manifests that no container is known to use.
+        `is_offered` tells whether peers can get a stored blob under a repository.
         """
         self._current = current
         self._forecast = forecast
+        self._is_offered = is_offered
         self._idle_manifests = idle_manifests
         self._store = store
         self._filters = filters
@@ -148,12 +154,14 @@ class ImageInventory:
     ) -> ReportedImage:
         name, digest, gap = image.name, image.digest, forecast.gap
         current, version = self._current(name, digest) if name.tag else (digest, 0)
+        repository = repository_of(name)
+        is_offered = all(self._is_offered(repository, part) for part in contents.parts)
         return ReportedImage(
-            repository_of(name),
+            repository,
             name.tag or "",
             str(digest),
             contents.size,
-            contents.is_complete,
+            contents.is_complete and is_offered,
             contents.platforms,
             is_warm,
             moved_to="" if current == digest else str(current),
@@ -161,7 +169,7 @@ class ImageInventory:
             lacks_login=gap is CoverGap.NO_LOGIN,
             is_private=gap in {CoverGap.PRIVATE, CoverGap.UNSURVEYED},
             is_unshared_import=gap is CoverGap.IMPORT,
-            gap=gap.value,
+            gap=(gap if is_offered else CoverGap.WITHHELD).value,
             needs_outage=forecast.needs_outage,
             needs_key=forecast.needs_key,
             is_in_use=not any(manifest in idle for manifest in contents.manifests),
@@ -208,6 +216,7 @@ class ImageInventory:
             return
         contents.size = max(contents.size, size) if contents.is_complete else size
         contents.is_complete = True
+        contents.parts += tuple(sizes)
         if platform := platform or await self._platform_in_config(manifest):
             contents.platforms = tuple(sorted({*contents.platforms, platform_name(platform)}))
 

@@ -105,7 +105,8 @@ class Catalog:
                 found.append(candidate)
         best = choose(found)[0]
         # An import hides no other import, because each serves only its own platforms.
-        return best.digest, best.confirmed_at_ms
+        is_dated = any(one.confirmed_at_ms for one in found)
+        return best.digest, best.version if is_dated else 0
 
     async def is_held(self, tag: TagName, digest: Digest) -> bool:
         """Return whether a node has a complete image with the tag, and a node has the manifest `digest`."""

@@ -55,6 +55,10 @@ class NodeRepositories:
     def is_indexing(self) -> bool:
         return self._indexer.is_busy
 
+    def is_offered(self, repository: str, digest: Digest) -> bool:
+        """Return whether peers can get a stored blob under a repository."""
+        return self.has_proof(repository, digest) and self._lookup.is_shared(digest)
+
     def add_spare(self, image: Image) -> None:
         """Offer a spare's blobs even if the store reports another version of its tag."""
         self._indexer.add_unreported(ImageChanged(image.name, image.root.digest, image.updated_at))
