@@ -124,8 +124,9 @@ class CoverForecaster:
     async def forecast(self, images: Sequence[HeldImage]) -> list[Forecast] | None:
         """Return a forecast for each image, or None if `FORECAST_TIMEOUT` passes first."""
         deadline = trio.current_time() + FORECAST_TIMEOUT
-        earlier = self._remembered
-        remembered = self._remembered = {image: earlier[image] for image in images if image in earlier}
+        remembered = self._remembered
+        for gone in remembered.keys() - images:
+            del remembered[gone]
         endpoints_of = self._upstreams.probes.access.endpoints_of
         hosts = {
             name: await endpoints_of(name) for name in dict.fromkeys(one.name.registry for one in images)

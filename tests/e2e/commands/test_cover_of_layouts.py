@@ -44,7 +44,11 @@ def test_a_registry_that_no_probe_has_reached_gives_pods_no_cover_and_gets_no_al
         trio.run(make_image, registry.layout, name, 100_000, random.Random(name.tag))
     latest, v1 = (Reference.parse(str(name)) for name in names)
     for node in (registry, holder, other):
-        cluster.start(node, [] if node is registry else [holder], flags=[f"--tag-policy=:latest$={'cluster' if node is registry else 'fresh:1ms'}"])
+        cluster.start(
+            node,
+            [] if node is registry else [holder],
+            flags=[f"--tag-policy=:latest$={'cluster' if node is registry else 'fresh:1ms'}"],
+        )
     for node in (registry, holder, other):
         wait_until(lambda n=node: trio.run(n.query, "/status"), what=node.name)
     for image in (latest, v1):

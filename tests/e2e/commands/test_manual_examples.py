@@ -20,7 +20,7 @@ from lab.cluster import Lab
 from lab.containerd import ANY
 from lab.manual import EXAMPLE
 from lab.node import PROGRAM, Node
-from lab.process import WAIT_TIMEOUT
+from lab.process import WAIT_TIMEOUT, wait_until
 
 CONTAINERD_VERSIONS = ANY
 
@@ -61,6 +61,7 @@ def start_cluster(lab: Lab) -> None:
         for node in lab.nodes[:count]:
             assert kubelet.pull(node, reference).image_id
             lab.nodes[-1].wait_holders(reference, node.name)
+    wait_until(lambda: not lab.nodes[-1].admin("/cluster/images")["unknown"], what="the surveys")
 
 
 def output_of(node: Node, arguments: str) -> str:

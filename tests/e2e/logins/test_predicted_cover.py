@@ -1,5 +1,7 @@
 """What `images` says before an outage is what real pulls on another node then get."""
 
+from contextlib import suppress
+
 from e2e.logins.private_images import image_id
 from kubelab.archives import write_archive
 from lab import images
@@ -52,8 +54,8 @@ def test_the_list_predicts_each_pull_and_doctor_warns_of_the_images_in_use(lab, 
             row["name"]: (row["cover"], row["cause"]) for row in b.admin("/cluster/images", **query)["images"]
         }
 
-    wait_until(lambda: all(cover != "unknown" for cover, _ in listed().values()), what="the surveys")
-    wait_until(lambda: listed().keys() == expected.keys(), what="all images")
+    with suppress(TimeoutError):
+        wait_until(lambda: listed() == expected, what="the surveys")
     assert listed() == expected
     wait_until(lambda: listed(in_use="1").keys() == {used, private}, what="the images in use")
     assert "no outage cover for 1 of 2 images in use" in a.doctor()[1]
@@ -65,6 +67,8 @@ def test_the_list_predicts_each_pull_and_doctor_warns_of_the_images_in_use(lab, 
     for node, login, covers in ((b, None, {"covered"}), (c, LOGIN, {"covered", "logins"})):
         served = {name for name in promised if pull(node, name, login).image_id == image_id(contents[name])}
         assert served == {name for name, cover in promised.items() if cover in covers}
+    pull(a, private, LOGIN)
+    assert "is down, and there is no outage cover for 1 image in use" in " ".join(a.doctor()[1].split())
     health = b.admin("/cluster/findings")
     (warning,) = (one for one in health["findings"] if "images in use" in one["title"])
     assert (warning["level"], health["images"]["uncovered_in_use"]) == ("warn", 1)
