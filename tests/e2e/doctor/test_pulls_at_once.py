@@ -98,7 +98,7 @@ def test_tags_with_common_layers_each_appear_and_are_done_when_stored(shared_lab
         # A second name of one digest requests nothing, so it may look like a name that does not exist.
         least = len(tags) if common == "base" else 1
         wait_until(lambda: len(rows_shown(node, repository)) >= least, what="the running roll-outs")
-        assert {row["state"] for row in rows_shown(node, repository).values()} == {"pulling"}
+        assert "done" not in {row["state"] for row in rows_shown(node, repository).values()}
         resumed.set()
         assert all(kubelet.outcome_of(pull).image_id for pull in pulls)
 

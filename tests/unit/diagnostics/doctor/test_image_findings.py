@@ -344,3 +344,10 @@ def test_a_lost_image_is_only_a_condition_because_a_probe_has_no_login(code):
     assert "without a login" in finding.summary
     assert "if a pod that may read the image gets `not found`, the registry has lost" in finding.remedy
     assert "only if the registry is at fault, to use the cluster's copy" in finding.remedy
+
+
+def test_a_silent_pull_is_called_neither_failed_nor_running():
+    (finding,) = image_findings(pulled(state="unpacking", silent=True, seconds=1.0, unpacking=90.0))
+
+    assert "unless the pull has ended" in finding.summary
+    assert "90 s later containerd shows neither progress nor an error" in finding.summary
