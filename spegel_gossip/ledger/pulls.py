@@ -213,6 +213,9 @@ class Ledger:
         self.images: dict[Reference, Digest] = {}
         """The digest of each image in the store, even if some layers are missing."""
 
+        self._name_counts: Counter[Digest] = Counter()
+        """How many of `images` have each digest."""
+
         self.has_requests = False
         self.has_current_requests = False
         """Whether a request has come since containerd connected. A restart can change its settings."""
@@ -332,7 +335,7 @@ class Ledger:
                 self._copies.pop(digest, None)
                 self._unrequested.pop(digest, None)
             case ImageRemoved(name):
-                self.images.pop(name, None)
+                self._forget_image(name)
                 self._pulls.pop(name, None)
             case ForeignImageStored(name) if (pull := self._pulls.get(name)) and pull.stored_at is None:
                 if not pull.has_reached_store:
@@ -366,9 +369,20 @@ class Ledger:
 
     def copy_stored(self, name: Reference, digest: Digest) -> None:
         """Record a warm image or a spare, which ends no pull."""
-        if digest not in self.images.values():
+        if digest not in self._name_counts:
             self._copies[digest] = None
+        self._put_image(name, digest)
+
+    def _put_image(self, name: Reference, digest: Digest) -> None:
+        self._forget_image(name)
         self.images[name] = digest
+        self._name_counts[digest] += 1
+
+    def _forget_image(self, name: Reference) -> None:
+        if (digest := self.images.pop(name, None)) is not None:
+            self._name_counts[digest] -= 1
+            if not self._name_counts[digest]:
+                del self._name_counts[digest]
 
     def is_copy(self, digest: Digest) -> bool:
         return digest in self._copies
@@ -377,8 +391,8 @@ class Ledger:
         """End the pulls of an image. Return True if the image is new, and the mirror saw no pull of it."""
         arrived_at = self._arrived_at(digest)
         was_stored = self.images.get(name) == digest
-        is_unseen = arrived_at >= self.observing_since and digest not in self.images.values()
-        self.images[name] = digest
+        is_unseen = arrived_at >= self.observing_since and digest not in self._name_counts
+        self._put_image(name, digest)
         for pull in self._pulls_of(name, digest):
             # The record of the tag's previous image can change while the next one is being pulled.
             if not was_stored or pull.root is None or pull.root in manifests:
@@ -467,9 +481,8 @@ class Ledger:
                     pull.shared[digest] = claimed[digest]
 
     def _forget_pulls_of_removed_images(self, now: float) -> None:
-        stored = set(self.images.values())
         for (root, name), pull in list(self._finished.items()):
-            if root not in stored and not _is_recent(pull, now):
+            if root not in self._name_counts and not _is_recent(pull, now):
                 del self._finished[root, name]
 
     def _use_copy(self, pull: PullRecord, blobs: Mapping[Digest, int]) -> None:
