@@ -24,6 +24,7 @@ from spegel_gossip.interfaces.spares import CopySpaceError, Priority
 from spegel_gossip.stores.containerd.copies.records import CopyKind
 from spegel_gossip.stores.containerd.disk.rule import Rank
 from spegel_gossip.stores.containerd.disk.space import EXPANSION
+from spegel_gossip.stores.images import ManifestCache
 
 
 async def listing(node):
@@ -307,7 +308,8 @@ async def lists_again(node):
 
 
 @pytest.mark.parametrize("part", ["manifest", "config"])
-async def test_the_images_are_listed_again_after_a_stored_document_could_not_be_read(node, part):
+async def test_the_images_are_listed_again_after_a_stored_document_could_not_be_read(node, part, monkeypatch):
+    monkeypatch.setattr(ManifestCache, "verified", lambda *_: None)  # as after an eviction
     await node.pull(V1)
     node.containerd.corrupt(getattr(V1.built, part)["digest"])
     await node.spares.refresh()
