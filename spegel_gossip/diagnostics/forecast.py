@@ -172,7 +172,8 @@ class CoverForecaster:
         if forecast.needs_outage and self._upstreams.is_declared_down(name):
             forecast = replace(forecast, needs_outage=False)
         if forecast.needs_outage and name.registry in unreached:
-            forecast = Forecast(CoverGap.NEVER_REACHED)
+            # In an air gap, no outage will ever be detected.
+            forecast = Forecast(CoverGap.IMPORT if self._resolver.is_import(name) else CoverGap.NEVER_REACHED)
         if self._serves_layout:
             return self._with_layout_clients(name, forecast)
         if forecast.gap in _SETTLED_BY_SURVEY and self._upstreams.surveyor.is_waiting(

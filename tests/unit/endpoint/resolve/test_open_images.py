@@ -306,3 +306,13 @@ async def test_a_forecast_is_made_again_only_when_a_fact_about_its_image_changes
     assert len(decisions) == 1
     await holder.observe(changed(FOUND, digest=ROOT))
     assert await gap() == "covered"
+
+
+@pytest.mark.parametrize(("is_reached", "gap"), [(True, "covered"), (False, "import")])
+async def test_the_policy_fallback_is_forecast_to_cover_an_import_except_in_an_air_gap(
+    start, is_reached, gap
+):
+    node = start(policy="fallback", is_reached=is_reached)
+    await node.import_image(APP)
+
+    assert await cover_gap(node.resolver, APP, ROOT) == gap
