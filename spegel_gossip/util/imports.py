@@ -30,7 +30,7 @@ def deferred_modules(*names: str) -> Iterator[None]:
     """
     mode, earlier_filter = sys.get_lazy_imports(), sys.get_lazy_imports_filter()
     sys.set_lazy_imports_filter(
-        lambda importer, name, _: name.startswith(names) and not importer.startswith(names)
+        lambda importer, name, _: name.startswith(names) and not (importer or "").startswith(names)
     )
     sys.set_lazy_imports("all")
     try:
