@@ -39,7 +39,7 @@ def upgrade(helm, tmp_path, monkeypatch):
     monkeypatch.setattr(Cluster, "from_kubeconfig", lambda *_, **__: cluster)
     monkeypatch.setattr(Cluster, "kubectl", lambda *_, **__: "{}")
     monkeypatch.setattr(main, "lay_out", lambda *_: "tag")
-    monkeypatch.setattr(main, "push_image", lambda *_, **__: None)
+    monkeypatch.setattr(main, "deliver", lambda *_, **__: set())
     monkeypatch.setattr(main, "roll_out", roll_out)
 
     def run(threshold, installed, *options, collects_from=85, **facts):
