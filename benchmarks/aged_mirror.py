@@ -31,16 +31,16 @@ from spegel_gossip.node import lifecycle
 from spegel_gossip.node.assembly import Parts
 from spegel_gossip.node.heap import TRIM_INTERVAL
 from spegel_gossip.oci import media_type
+from spegel_gossip.oci.allowed_blobs import MAX_DIGESTS
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import parse_manifest_untrusted
-from spegel_gossip.oci.reach import MAX_DIGESTS
 from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.oci.request import BlobRequest, ManifestRequest
 from spegel_gossip.routing.directory import shard
 from spegel_gossip.routing.directory.messages import Advertise, Record
 from spegel_gossip.routing.lookup.facts import MAX_DURABLE_FACTS
-from spegel_gossip.routing.lookup.holdings import RECENT_PROOFS
+from spegel_gossip.routing.lookup.holdings import RECENT_RECORDS
 from spegel_gossip.routing.lookup.private_blobs import MAX_ABSENT
 from spegel_gossip.swarm.turns import PullTurns
 from spegel_gossip.swim import buckets, claim_codec, names
@@ -180,19 +180,19 @@ class Ageing:
         self._fill("Pulls._failing_until Pulls._failed_at", new_pair, new_time)
         self._fill("Pulls._turns", new_pair, PullTurns)
         self._fill("Holdings._expected", new_digest, lambda: (new_repository(), False))
-        for _ in range(2 * RECENT_PROOFS - 1):
+        for _ in range(2 * RECENT_RECORDS - 1):
             self._parts.repositories.received(new_repository(), new_digest())
 
     async def filters(self) -> None:
-        reach, lookup = self._owners["Reach"], self._parts.lookup
+        allowed, lookup = self._owners["AllowedBlobs"], self._parts.lookup
         for _ in range(MAX_DIGESTS // 10):
-            reach.add(digests := [new_digest() for _ in range(10)])
+            allowed.add(digests := [new_digest() for _ in range(10)])
             for digest in digests:
                 lookup._shared.blob_added(digest, LAYER_BYTES, is_hidden=False)
                 lookup._shared.blob_removed(digest)
             await trio.lowlevel.checkpoint()
         for _ in range(MAX_ABSENT // 10):
-            reach.exclude("other.invalid", "team/service", [new_digest() for _ in range(10)])
+            allowed.exclude("other.invalid", "team/service", [new_digest() for _ in range(10)])
 
     async def copies(self) -> None:
         room, ledger = self._owners["Room"], self._parts.ledger

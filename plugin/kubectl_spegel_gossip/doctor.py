@@ -191,7 +191,7 @@ def _check_kubelets(target: Target, nodes: Sequence[Json], only: str | None = No
     specs = {
         one.node: one.pod["spec"] for one in reversed(target.release.mirrors) if only in {None, one.node}
     }
-    found = eviction.survey(target.kubectl, specs, {node["metadata"]["name"]: node for node in nodes})
+    found = eviction.read_kubelets(target.kubectl, specs, {node["metadata"]["name"]: node for node in nodes})
     for assumption in found.assumptions():
         print_line(f"note: {assumption}", err=True)
     if only is None and all(eviction.floor_of(spec) == "" for spec in specs.values()):
@@ -209,7 +209,7 @@ def _check_kubelets(target: Target, nodes: Sequence[Json], only: str | None = No
     ]
 
 
-def _suggest_lower_floor(found: eviction.Survey) -> None:
+def _suggest_lower_floor(found: eviction.KubeletSettings) -> None:
     """Spares and warm images must stay clear of the image collection too."""
     floor = max([found.safe_floor, *(one.begins_at for one in found.collectors if one.has_copies)])
     if found.thresholds and floor < eviction.DEFAULT_FLOOR:
@@ -217,7 +217,7 @@ def _suggest_lower_floor(found: eviction.Survey) -> None:
         print_line(f"note: {advice} {eviction.VALUE} to {floor}%", err=True)
 
 
-def _eviction_finding(found: eviction.Survey) -> Json:
+def _eviction_finding(found: eviction.KubeletSettings) -> Json:
     return {
         "check": EVICTION_CHECK,
         "level": "fail" if found.can_cause_evictions else "warn",

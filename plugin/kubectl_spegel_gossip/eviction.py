@@ -99,17 +99,19 @@ class ImageCollector:
 
 
 @dataclass
-class Survey:
+class KubeletSettings:
     thresholds: list[Threshold] = field(default_factory=list)
     collectors: list[ImageCollector] = field(default_factory=list)
     unread: dict[str, list[str]] = field(default_factory=dict)
     """The nodes whose thresholds are unknown, by reason."""
 
-    def without_idle(self, without_kept_layers: Container[str]) -> Survey:
+    def without_idle(self, without_kept_layers: Container[str]) -> KubeletSettings:
         """Leave out the nodes on which the mirror stores neither layers nor copies."""
         collectors = [one for one in self.collectors if one.has_copies or one.node not in without_kept_layers]
         storing = {one.node for one in collectors}
-        return Survey([one for one in self.thresholds if one.node in storing], collectors, self.unread)
+        return KubeletSettings(
+            [one for one in self.thresholds if one.node in storing], collectors, self.unread
+        )
 
     @property
     def endangered(self) -> list[str]:
@@ -178,7 +180,9 @@ def _may_store_copies(pod_spec: Json, node: Json | None) -> bool:
     )
 
 
-def survey(kubectl: Kubectl, pod_specs: Mapping[str, Json], nodes: Mapping[str, Json]) -> Survey:
+def read_kubelets(
+    kubectl: Kubectl, pod_specs: Mapping[str, Json], nodes: Mapping[str, Json]
+) -> KubeletSettings:
     """Check the mirrors in `pod_specs`, by node name. `nodes` has the Nodes that the user may see."""
     kubectl.environment()  # Log in now if that is due, and not once in each thread.
     deadline = time.monotonic() + READ_TIMEOUT
@@ -204,7 +208,7 @@ def survey(kubectl: Kubectl, pod_specs: Mapping[str, Json], nodes: Mapping[str, 
     # Names sort by node pool, and this order reaches every pool early.
     names = sorted(pod_specs, key=lambda name: zlib.crc32(name.encode()))
     names = [name for name in names if may_store(pod_specs[name], nodes.get(name))]
-    found = Survey()
+    found = KubeletSettings()
     with ThreadPoolExecutor(PARALLEL_READS) as pool:
         for name, result in zip(names, pool.map(read, names), strict=True):
             if isinstance(result, str):

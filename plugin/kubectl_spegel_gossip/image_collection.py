@@ -7,7 +7,7 @@ up much of the disk, so the operator chooses.
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass
 
-from kubectl_spegel_gossip.eviction import VALUE, ImageCollector, Survey
+from kubectl_spegel_gossip.eviction import VALUE, ImageCollector, KubeletSettings
 from kubectl_spegel_gossip.output import format_names
 
 
@@ -19,14 +19,16 @@ class CollectionWarning:
     remedy: str
 
 
-def collection_warnings(survey: Survey, with_imports: Container[str]) -> Iterator[CollectionWarning]:
+def collection_warnings(
+    kubelets: KubeletSettings, with_imports: Container[str]
+) -> Iterator[CollectionWarning]:
     """`with_imports` names the nodes that have, or may have, an imported image that is not pinned."""
-    collectors = sorted(survey.collectors, key=lambda one: (one.high_threshold, one.node))
+    collectors = sorted(kubelets.collectors, key=lambda one: (one.high_threshold, one.node))
     by_age = [one for one in collectors if one.has_copies and one.maximum_age]
     by_usage = [one for one in collectors if one.undoes_copies]
     of_imports = [one for one in collectors if one.endangers_imports and one.node in with_imports]
     # One value ends all findings about the floor.
-    floor = min(max([survey.safe_floor, *(one.begins_at + 1 for one in by_usage + of_imports)]), 100)
+    floor = min(max([kubelets.safe_floor, *(one.begins_at + 1 for one in by_usage + of_imports)]), 100)
     raise_floor = f"set the chart value {VALUE} to {floor}%"
     if by_age:
         yield _warning(

@@ -27,7 +27,7 @@ from prometheus_client.metrics import MetricWrapperBase
 from prometheus_client.registry import Collector
 
 import spegel_gossip
-from spegel_gossip.admission.names import Origin, Proof, RegistryState, action_for, proof_for
+from spegel_gossip.admission.names import Entitlement, Origin, RegistryState, action_for, entitlement_for
 from spegel_gossip.cli.main import cli
 from spegel_gossip.cli.settings import format_default
 from spegel_gossip.config import SETTINGS, default_of
@@ -68,7 +68,7 @@ REGISTRY_STATES = {
 
 CONDITIONS = {
     None: "",
-    Proof.OPEN_IMAGE: ", if the image is public",
+    Entitlement.PUBLIC_IMAGE: ", if the image is public",
 }
 
 
@@ -223,7 +223,7 @@ def name_decisions() -> str:
     def resolver(state: RegistryState, origin: Origin, *, is_reserved: bool = False) -> str:
         if not action_for(ResolvePolicy.PUBLIC, state, origin, has_reserved_name=is_reserved).is_served:
             return "registry"
-        return f"**cluster**{CONDITIONS[proof_for(ResolvePolicy.PUBLIC, origin)]}"
+        return f"**cluster**{CONDITIONS[entitlement_for(ResolvePolicy.PUBLIC, origin)]}"
 
     rows = [
         (

@@ -1,26 +1,26 @@
 """Decides which blobs a pull may read: only those of the repository that it names.
 
 Anyone can list any digest in an image, so a manifest proves nothing about the blobs in it. A node offers a
-blob under a repository only with one of these proofs:
+blob under a repository only if it knows the blob's *provenance*, in one of these ways:
 
     it received the blob       in a download for that repository, from the registry or from a peer
     it had the blob already    when a pull from that repository listed it, so that containerd handed it over
     it imported the image      which takes root on the node
-    another node has a proof   for a blob that a spare or a warm image finds on this node's disk
+    another node knows it      for a blob that a spare or a warm image finds on this node's disk
 
 Holders check nothing. A pull simply never learns of the nodes that have a blob only for other repositories.
-`routing/lookup/holdings.py` keeps the proofs.
+`routing/lookup/holdings.py` keeps the records.
 """
 
 from dataclasses import dataclass
 
 
-def may_read_stored(*, has_proof: bool, owns_store: bool, is_hidden: bool) -> bool:
+def may_read_stored(*, has_provenance: bool, owns_store: bool, is_hidden: bool) -> bool:
     """Return whether a client may read a blob from this node's own store.
 
     The client that `owns_store` can take any blob from there without the mirror, except a hidden manifest.
     """
-    return has_proof or (owns_store and not is_hidden)
+    return has_provenance or (owns_store and not is_hidden)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,10 +38,10 @@ class BlobListing:
     """The Unix time in the image's record."""
 
     doubted_until: float | None
-    """The time in the repository's newest record that is known to have listed the blob without a proof."""
+    """The time in the repository's newest record that is known to have listed the blob without provenance."""
 
 
-def is_proof(listing: BlobListing) -> bool:
+def shows_provenance(listing: BlobListing) -> bool:
     """Return whether an image shows that a blob belongs to its repository."""
     if listing.is_imported:
         return True

@@ -109,7 +109,7 @@ def doctor(
         return
     response = _examine(socket, image, load)
     if pull and response["node"]:
-        response["findings"].append(_prove_pulls(socket))
+        response["findings"].append(_check_pulls(socket))
     with redirect_stdout(sys.stderr if is_piped else sys.stdout):
         if as_json:
             print_json(response)
@@ -129,7 +129,7 @@ def doctor(
 def _check_cluster(socket: Path, *, pull: bool, as_json: bool, verdict_mark: str) -> None:
     health: HealthShape = admin_get(socket, "/cluster/findings")
     if pull:
-        _add_to_health(health, _prove_pulls(socket))
+        _add_to_health(health, _check_pulls(socket))
     if as_json:
         print_json(health)
     else:
@@ -138,7 +138,7 @@ def _check_cluster(socket: Path, *, pull: bool, as_json: bool, verdict_mark: str
         raise click.exceptions.Exit(1)
 
 
-def _prove_pulls(socket: Path) -> FindingShape:
+def _check_pulls(socket: Path) -> FindingShape:
     try:
         response: FindingsShape = admin_post(socket, "/pull-proof", {})
     except AdminError as exc:

@@ -13,7 +13,7 @@ forecast    predicts the outage cover of this node's images
 cover_check the check `cover` of `doctor`
 missing_layers  base layers that no node has
 pull_errors the cause of a failed prefetch
-pull_proof  the test pulls of `doctor --pull`
+pull_check  the test pulls of `doctor --pull`
 snapshots   the node's state as JSON
 explain     what a pull of an image would do, and why
 unpacking   which unfinished pulls containerd is still unpacking, and which have failed

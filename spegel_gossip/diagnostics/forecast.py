@@ -14,9 +14,9 @@ from typing import Final, NoReturn, cast
 
 import trio
 
-from spegel_gossip.admission.names import Action, Origin, Proof, RegistryState, is_reserved
+from spegel_gossip.admission.names import Action, Entitlement, Origin, RegistryState, is_entitled, is_reserved
 from spegel_gossip.diagnostics.cluster.inventory import IMAGES_PER_TURN
-from spegel_gossip.diagnostics.cover import PROOF_GAPS, CoverGap, Forecast, HeldImage
+from spegel_gossip.diagnostics.cover import ENTITLEMENT_GAPS, CoverGap, Forecast, HeldImage
 from spegel_gossip.endpoint.guests import Guests
 from spegel_gossip.endpoint.reasons import DeclineReason
 from spegel_gossip.endpoint.resolve.choice import Chooser
@@ -27,11 +27,11 @@ from spegel_gossip.endpoint.resolve.decision import (
     decide,
     effective_policy,
     registry_state,
-    required_proof,
+    required_entitlement,
 )
 from spegel_gossip.endpoint.resolve.grants import Grants
 from spegel_gossip.endpoint.resolve.outages.access import Access
-from spegel_gossip.endpoint.resolve.outages.reachability import Reachability
+from spegel_gossip.endpoint.resolve.outages.contacts import ContactHistory
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.interfaces.facts import Fact, FactKey
 from spegel_gossip.interfaces.keys import Key
@@ -160,7 +160,7 @@ class CoverForecaster:
             origin=Origin.PULLED,
             is_only_attempt=True,
             probe=ProbeResult(ProbeOutcome.FAILED, "", min(latest.contact, Contact.NONE)),
-            furthest=Reachability(facts, probes.unix_ms).contact(registry, latest),
+            furthest=ContactHistory(facts, probes.unix_ms).contact(registry, latest),
         )
         return registry_state(retry) is RegistryState.DOWN
 
@@ -211,15 +211,18 @@ class CoverForecaster:
             has_manifest=True,
             is_proved=True,
         )
-        proof = required_proof(situation)
-        is_open = proof is not None and await access.is_open(image)
-        has_grant = proof is Proof.GRANT and Grants(facts, catalog.cluster_ms).knows_any(image)
-        decision = decide(replace(situation, is_entitled=is_open or has_grant))
+        entitlement = required_entitlement(situation)
+        is_public_image = entitlement is not None and await access.is_public_image(image)
+        has_grant = entitlement is Entitlement.GRANT and Grants(facts, catalog.cluster_ms).knows_any(image)
+        may_have = entitlement is None or is_entitled(
+            entitlement, is_public_image=is_public_image, has_grant=has_grant
+        )
+        decision = decide(replace(situation, is_entitled=may_have))
         assert isinstance(decision, NameDecision)  # noqa: S101 - every input has been given
         reason = choice.explain(decision).reason
-        if proof and reason is REFUSALS[proof]:
-            is_unsurveyed = proof is Proof.OPEN_IMAGE and not await access.refused_at_ms(image)
-            return Forecast(CoverGap.UNSURVEYED if is_unsurveyed else PROOF_GAPS[proof])
+        if entitlement and reason is REFUSALS[entitlement]:
+            is_unsurveyed = entitlement is Entitlement.PUBLIC_IMAGE and not await access.refused_at_ms(image)
+            return Forecast(CoverGap.UNSURVEYED if is_unsurveyed else ENTITLEMENT_GAPS[entitlement])
         if reason is not None:
             return Forecast(_GAPS.get(reason, CoverGap.UNOFFERED))
         if resolver.handles(name) and any(
@@ -228,7 +231,7 @@ class CoverForecaster:
             return Forecast(CoverGap.BLOCKED)
         guests = Guests(self._upstreams, catalog, resolver.config, _lacks_key, access=access)
         return Forecast(
-            CoverGap.KNOWN_LOGINS if has_grant and not is_open else CoverGap.NO_GAP,
+            CoverGap.KNOWN_LOGINS if has_grant and not is_public_image else CoverGap.NO_GAP,
             needs_outage=decision.action is Action.SERVE_OUTAGE,
             needs_key=await guests.keeps_from_runtime(name, inputs.image.digest),
         )

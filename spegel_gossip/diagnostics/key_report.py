@@ -13,14 +13,14 @@ from spegel_gossip.diagnostics.admin.shapes import (
 )
 from spegel_gossip.membership.gossip.driver import Gossip
 from spegel_gossip.routing.directory.messages import DownloadProgress
-from spegel_gossip.routing.lookup.views import NO_ANSWER, Survey, digest_of, newest_answer
+from spegel_gossip.routing.lookup.views import NO_ANSWER, OwnerPoll, digest_of, newest_answer
 
 
 class KeyReport:
-    def __init__(self, survey: Survey, gossip: Gossip) -> None:
-        self.survey = survey
+    def __init__(self, poll: OwnerPoll, gossip: Gossip) -> None:
+        self.poll = poll
         self._gossip = gossip
-        answers = survey.answers.values()
+        answers = poll.answers.values()
 
         newest = newest_answer(answers)
         self.digest = digest_of(newest.digest)
@@ -34,7 +34,7 @@ class KeyReport:
         self._downloads = {
             name: download
             for download in _merge_downloads(one for swarm in swarms for one in swarm.arrivals)
-            if (name := survey.name_of(download.holder)) and name not in survey.holders
+            if (name := poll.name_of(download.holder)) and name not in poll.holders
         }
         settled_first = (answer.swarm for answer in sorted(answers, key=lambda answer: answer.is_young))
         self.advice = next((swarm for swarm in settled_first if swarm and swarm.why), None)
@@ -42,15 +42,15 @@ class KeyReport:
     @property
     def is_partial(self) -> bool:
         """Whether `holders` may omit nodes."""
-        return self.survey.total != len(self.survey.holders) or self._omits_downloads
+        return self.poll.total != len(self.poll.holders) or self._omits_downloads
 
     def owners(self) -> list[ExplainedOwnerShape]:
-        answers = {name: self.survey.answers.get(name, NO_ANSWER) for name in self.survey.owners}
+        answers = {name: self.poll.answers.get(name, NO_ANSWER) for name in self.poll.owners}
         return [
             {
                 "name": name,
                 "state": self._state_of(name),
-                "answered": name in self.survey.answers,
+                "answered": name in self.poll.answers,
                 "young": answer.is_young,
                 "agrees": answer.has_same_view,
             }
@@ -60,7 +60,7 @@ class KeyReport:
     def holders(self) -> list[ExplainedHolderShape]:
         partial = sorted(name for name, download in self._downloads.items() if download.offset)
         return [
-            *(self._holder(name, "complete") for name in self.survey.holders),
+            *(self._holder(name, "complete") for name in self.poll.holders),
             *(self._holder(name, "partial") for name in partial),
         ]
 
@@ -79,13 +79,13 @@ class KeyReport:
                 "state": self._state_of(name),
                 "offset": download.offset,
                 "total": download.total,
-                "reads_from": self.survey.name_of(download.parent) or "",
+                "reads_from": self.poll.name_of(download.parent) or "",
             }
             for name, download in self._downloads.items()
         ]
 
     def namings(self) -> list[NamingShape]:
-        versions = [version for answer in self.survey.answers.values() for version in answer.versions]
+        versions = [version for answer in self.poll.answers.values() for version in answer.versions]
         versions.sort(key=lambda version: (-version.observed_at_ms, version.digest))
         merged: dict[bytes, NamingShape] = {}
         for version in versions:
@@ -94,7 +94,7 @@ class KeyReport:
                     version.digest,
                     {"digest": str(digest), "observed_at": version.observed_at_ms / 1000, "holders": []},
                 )
-                naming["holders"] = sorted({*naming["holders"], *self.survey.names(version.holders)})
+                naming["holders"] = sorted({*naming["holders"], *self.poll.names(version.holders)})
         return list(merged.values())
 
     def _holder(self, name: str, kind: str) -> ExplainedHolderShape:

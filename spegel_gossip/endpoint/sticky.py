@@ -164,7 +164,7 @@ async def _resolve_if_public(
             raise ForeignManifestError(pinned(name, digest))
         return await load(digest)
 
-    if probe.proves_public and (digest := name.digest or probe.digest):
+    if probe.shows_public_repository and (digest := name.digest or probe.digest):
         resolver.catalog.confirm(name, digest, version)
         manifest = await load_in_scope(digest)
         await _require_unsigned(name, manifest, resolver)

@@ -208,21 +208,21 @@ class Repositories(Protocol):
     def key_of(self, repository: str, digest: Digest) -> BlobKey:
         """Return the key under which a request from this repository finds a blob on peers."""
 
-    def has_proof(self, repository: str, digest: Digest) -> bool:
+    def has_provenance(self, repository: str, digest: Digest) -> bool:
         """Return whether this node knows that a blob belongs to a repository."""
 
     def expect(self, repository: str, digest: Digest, *, is_manifest: bool, is_guest: bool = False) -> None:
         """Record that the store's client is about to download a blob from this repository.
 
         A guest may only pose as that client. So if it names another repository for an expected blob, neither
-        repository gets the proof before an image's pull has ended.
+        repository gets the provenance before an image's pull has ended.
         """
 
     def received(self, repository: str, digest: Digest) -> None:
         """Record that the mirror itself has got a verified blob from a peer, under this repository's key."""
 
     async def check_copy(self, image: Image, listed: Iterable[Digest]) -> None:
-        """Look for the proofs that a copy lacks, because it has found blobs on this node's disk.
+        """Look for the provenance that a copy lacks, because it has found blobs on this node's disk.
 
         Call this before the copy is recorded. `listed` is all that its manifests list.
 

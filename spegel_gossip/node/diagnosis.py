@@ -24,7 +24,7 @@ def make_ledger_feed(parts: Parts) -> LedgerFeed:
 def make_pull_log(parts: Parts) -> PullLog:
     async def has_complete_copy(name: Reference, digest: Digest) -> bool:
         key = parts.repositories.key_of(repository_of(name), digest)
-        return bool((await parts.lookup.survey(key)).holders)
+        return bool((await parts.lookup.poll_owners(key)).holders)
 
     return PullLog(ledger=parts.ledger, has_complete_copy=has_complete_copy)
 

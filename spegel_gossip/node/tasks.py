@@ -75,7 +75,7 @@ TASKS: Final = {
     "first-join": Task("keeps a starting node unready until its ring has the members"),
     "member-cache": Task("saves the members' addresses"),
     "facts-file": Task("saves how and when images entered the cluster"),
-    "doubts-file": Task("saves which blobs the local images list without a proof"),
+    "doubts-file": Task("saves which blobs the local images list without provenance"),
     "fact-sharing": Task("copies facts about images between nodes"),
     "manifest_downloads": Task("notices which manifests the registry has sent"),
     "rates-file": Task("saves the measured rates of registries"),

@@ -13,7 +13,7 @@ walk            visits the manifests of an image
 wholeness       whether an image is complete
 endpoint        a server from which a runtime pulls a registry's images
 filters         which images the mirror serves
-reach           which repositories reference each digest
+allowed_blobs   which digests the operator's filters allow
 outage_scope    what `outage start` covers
 resolve_policy  `--resolve-policy`
 tag_policy      `--tag-policy`

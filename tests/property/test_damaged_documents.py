@@ -126,11 +126,11 @@ def test_a_kubelet_with_a_damaged_response_is_judged_or_counted_as_unread():
             environment=dict, raw=lambda path, text=text: json.loads(text)[path.partition("/proxy/")[2]]
         )
 
-        survey = eviction.survey(kubectl, {"a": pod}, {})
+        kubelets = eviction.read_kubelets(kubectl, {"a": pod}, {})
 
-        assert len(survey.collectors) + len(survey.unread) == 1
-        assert survey.safe_floor <= 100
-        list(collection_warnings(survey, {"a"}))
+        assert len(kubelets.collectors) + len(kubelets.unread) == 1
+        assert kubelets.safe_floor <= 100
+        list(collection_warnings(kubelets, {"a"}))
 
 
 def repeated(*parts):

@@ -23,7 +23,7 @@ ENTRIES = 8
 LIMITS = {
     "swim.member_order.MIN_LENGTH_TO_TIDY": 4,
     "routing.lookup.facts.MAX_DURABLE_FACTS": 4,
-    "routing.lookup.holdings.RECENT_PROOFS": ENTRIES,
+    "routing.lookup.holdings.RECENT_RECORDS": ENTRIES,
     "ledger.attempts.MAX_UNFINISHED_PULLS": 6,
     "diagnostics.cluster.speed.MAX_TIMED_PULLS": 4,
     "diagnostics.cluster.early_pulls.NEW_NODE_AGE": 10,

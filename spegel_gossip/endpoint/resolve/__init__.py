@@ -16,7 +16,7 @@ The modules that support those steps:
 catalog       looks up images by name, and knows whether each image was pulled or imported
 candidates    ranks the images that a name could mean
 local_images  publishes this node's images to the catalog
-entitlements  finds out whether a pull has the proof that its policy demands
+entitlements  finds out whether a pull has the entitlement that its policy demands
 grants        remembers the logins with which the registry has served each image
 new_logins    earns a grant for a pull that downloads nothing
 scope         serves a manifest only under the repositories that it was pulled from

@@ -52,4 +52,4 @@ class NewLogins:
             del self._succeeded[image, login.key]
 
     async def _has_cover(self, image: Reference, login: LoginIdentity) -> bool:
-        return await self._probes.access.is_open(image) or await self._grants.has_grant(image, login)
+        return await self._probes.access.is_public_image(image) or await self._grants.has_grant(image, login)

@@ -141,7 +141,7 @@ class Witness:
         access = self._probes.access
         if result.outcome is ProbeOutcome.DENIED:
             await access.record(name, result, self._probes.unix_ms())
-        elif result.proves_public and name.tag and result.digest and result.digest != digest:
+        elif result.shows_public_repository and name.tag and result.digest and result.digest != digest:
             await access.record(name, result, self._probes.unix_ms())
             known = await self._catalog.find(name)
             if known and known[0].digest == digest:  # Otherwise a pull has been quicker.

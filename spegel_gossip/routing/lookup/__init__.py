@@ -10,9 +10,9 @@ fact_sharing  copies facts to the nodes that hold the images
 grant_expiry  drops the hashes of secrets under policies other than `login`
 tags       advertises and timestamps tags
 shared_content  decides which local blobs and tags are advertised, and under which keys
-holdings   keeps the proofs that blobs belong to repositories
-indexer    finds such proofs in the local images
-repositories  answers other components' questions about those proofs
+holdings   records the provenance of blobs: their repositories
+indexer    finds such provenance in the local images
+repositories  answers other components' questions about that provenance
 private_blobs  saves which digests belong to filtered repositories
 views      collects data for diagnostic commands
 metrics    Prometheus metrics

@@ -1,7 +1,7 @@
-"""Keeps the proofs that blobs belong to repositories. `admission/repositories.py` says what a proof is.
+"""Records the repositories to which blobs belong. `admission/repositories.py` defines this provenance.
 
-After a restart, the local images restore the proofs. An image may list a blob that arrived later for another
-repository, and looks just the same. Each such *doubt* is therefore saved in the state directory.
+After a restart, the local images restore the provenance. An image may list a blob that arrived later for
+another repository, and looks just the same. Each such *doubt* is therefore saved in the state directory.
 """
 
 import sys
@@ -18,14 +18,14 @@ from spegel_gossip.util.saved_table import SavedTable
 
 FILE_NAME: Final = "doubted.json"
 
-RECENT_PROOFS: Final = 4_096
-"""The number of proofs that are kept although no local image needs them, because a pull may be running.
+RECENT_RECORDS: Final = 4_096
+"""The number of records that are kept although no local image needs them, because a pull may be running.
 
 Older ones are forgotten each time that this many new ones have been added.
 """
 
 MAX_EXPECTED: Final = 4_096
-"""Requested blobs that have not arrived. At the limit, the oldest gets its proof only when its pull ends."""
+"""Requested blobs that have not arrived. At the limit, the oldest is recorded only when its pull ends."""
 
 _Doubts = dict[Digest, dict[str, float]]
 
@@ -34,12 +34,12 @@ class Holdings:
     """A repository is named as `registry/repository`."""
 
     def __init__(self, state_dir: Path | None = None) -> None:
-        self._proofs: dict[Digest, tuple[str, ...]] = {}
-        self._recent: deque[tuple[str, Digest]] = deque(maxlen=RECENT_PROOFS)
+        self._provenance: dict[Digest, tuple[str, ...]] = {}
+        self._recent: deque[tuple[str, Digest]] = deque(maxlen=RECENT_RECORDS)
         self._added_since_trim = 0
         self._expected: BoundedTable[Digest, tuple[str, bool] | None] = BoundedTable(MAX_EXPECTED)
         self._doubts: _Doubts = {}
-        self.on_proved: Callable[[str, Digest], None] = lambda _repository, _digest: None
+        self.on_recorded: Callable[[str, Digest], None] = lambda _repository, _digest: None
         self.state_file: SavedTable[_Doubts] = SavedTable(
             None if state_dir is None else state_dir / FILE_NAME,
             snapshot=lambda: {digest: dict(times) for digest, times in self._doubts.items()},
@@ -51,21 +51,21 @@ class Holdings:
                 self._doubts[digest] = times
 
     def repositories_of(self, digest: Digest) -> tuple[str, ...]:
-        return self._proofs.get(digest, ())
+        return self._provenance.get(digest, ())
 
-    def has_proof(self, repository: str, digest: Digest) -> bool:
+    def has_provenance(self, repository: str, digest: Digest) -> bool:
         return repository in self.repositories_of(digest)
 
-    def prove(self, repository: str, digest: Digest) -> None:
-        if self.has_proof(repository, digest):
+    def record(self, repository: str, digest: Digest) -> None:
+        if self.has_provenance(repository, digest):
             return
         repository = sys.intern(repository)
-        self._proofs[digest] = (*self.repositories_of(digest), repository)
+        self._provenance[digest] = (*self.repositories_of(digest), repository)
         self._recent.append((repository, digest))
         self._added_since_trim += 1
         if self._doubts.get(digest, {}).pop(repository, None) is not None:
             self.state_file.changed()
-        self.on_proved(repository, digest)
+        self.on_recorded(repository, digest)
 
     # Downloads.
 
@@ -82,7 +82,7 @@ class Holdings:
     # Doubts.
 
     def doubt(self, repository: str, digest: Digest, *, until: float) -> None:
-        """Record that an image with the Unix time `until` lists a stored blob without a proof."""
+        """Record that an image with the Unix time `until` lists a stored blob without provenance."""
         times = self._doubts.setdefault(digest, {})
         times[repository] = max(until, times.get(repository, until))
         self.state_file.changed()
@@ -98,21 +98,21 @@ class Holdings:
 
     @property
     def needs_trim(self) -> bool:
-        return self._added_since_trim >= RECENT_PROOFS
+        return self._added_since_trim >= RECENT_RECORDS
 
     def trim(self, listed: Iterable[tuple[str, Digest]]) -> list[tuple[str, Digest]]:
-        """Forget the doubts and the older proofs that no local image needs. Return those proofs."""
+        """Forget the doubts and the older records that no local image needs. Return those records."""
         needed = {*listed, *self._recent}
         self._added_since_trim = 0
         forgotten = [
             (one, digest)
-            for digest, known in self._proofs.items()
+            for digest, known in self._provenance.items()
             for one in known
             if (one, digest) not in needed
         ]
         for digest in {digest for _, digest in forgotten}:
-            if kept := tuple(one for one in self._proofs.pop(digest) if (one, digest) in needed):
-                self._proofs[digest] = kept
+            if kept := tuple(one for one in self._provenance.pop(digest) if (one, digest) in needed):
+                self._provenance[digest] = kept
         for digest, times in list(self._doubts.items()):
             self._doubts[digest] = {one: at for one, at in times.items() if (one, digest) in needed}
             if not self._doubts[digest]:

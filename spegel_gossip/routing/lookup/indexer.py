@@ -1,4 +1,4 @@
-"""Walks the local images, and records what they list: for the filters, and as proofs (`holdings.py`)."""
+"""Walks the local images, and records what they list: for the filters, and as provenance (`holdings.py`)."""
 
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator
@@ -6,11 +6,11 @@ from dataclasses import dataclass, field, replace
 
 import trio
 
-from spegel_gossip.admission.repositories import BlobListing, is_proof
+from spegel_gossip.admission.repositories import BlobListing, shows_provenance
 from spegel_gossip.interfaces.content import ContentStore, ImageChanged, local_manifest
+from spegel_gossip.oci.allowed_blobs import AllowedBlobs
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import Manifest
-from spegel_gossip.oci.reach import Reach
 from spegel_gossip.oci.reference import Reference, repository_of
 from spegel_gossip.oci.walk import walk
 from spegel_gossip.routing.lookup.holdings import MAX_EXPECTED, Holdings
@@ -32,7 +32,7 @@ class ImageIndexer:
         store: ContentStore,
         holdings: Holdings,
         *,
-        reach: Reach | None = None,
+        allowed: AllowedBlobs | None = None,
         allows: Callable[[str, str, str | None], bool] = lambda _registry, _repository, _tag: True,
         has_only_imports: bool = False,
     ) -> None:
@@ -40,7 +40,7 @@ class ImageIndexer:
 
         `has_only_imports` is for an image layout, into which no pod can pull.
         """
-        self.holdings, self.reach = holdings, reach
+        self.holdings, self.allowed = holdings, allowed
         self._store = store
         self._allows = allows
         self._has_only_imports = has_only_imports
@@ -48,7 +48,7 @@ class ImageIndexer:
         self._images: dict[Reference, _Image] = {}
         self._waiting: OrderedDict[Reference, _Image] = OrderedDict()
         self._unproven: MultiMap[Digest, _Image] = MultiMap()
-        """The images that list a digest without a proof."""
+        """The images that list a digest without provenance."""
         self._pulled: deque[tuple[str, Digest]] = deque(maxlen=MAX_EXPECTED)
         self._woken = trio.Event()
         self.is_busy = False
@@ -93,13 +93,13 @@ class ImageIndexer:
     def blob_added(self, digest: Digest) -> None:
         if (expected := self.holdings.take_expected(digest)) is not None:
             repository, is_manifest = expected
-            self.holdings.prove(repository, digest)
+            self.holdings.record(repository, digest)
             if is_manifest:
                 self._pulled.append((repository, digest))
                 self._wake()
         for image in self._unproven.get(digest):
             repository = repository_of(image.record.name)
-            if not self.holdings.has_proof(repository, digest):
+            if not self.holdings.has_provenance(repository, digest):
                 self.holdings.doubt(repository, digest, until=image.record.updated_at)
 
     def download_ended(self, digest: Digest) -> None:
@@ -136,8 +136,8 @@ class ImageIndexer:
 
         def record(digest: Digest) -> bool:
             if digest in self._store.blobs() and digest not in self._store.hidden():
-                self.holdings.prove(repository, digest)
-            return self.holdings.has_proof(repository, digest)
+                self.holdings.record(repository, digest)
+            return self.holdings.has_provenance(repository, digest)
 
         await self._walk(root, record)
 
@@ -148,17 +148,17 @@ class ImageIndexer:
 
         def record(digest: Digest) -> bool:
             image.listed.append(digest)
-            if self.reach is not None and is_filtered:
-                self.reach.exclude(name.registry, name.repository, [digest])
+            if self.allowed is not None and is_filtered:
+                self.allowed.exclude(name.registry, name.repository, [digest])
                 return True
-            if self.reach is not None:
-                self.reach.add([digest])
-            if is_proof(self._listing(image.record, repository, digest)):
-                self.holdings.prove(repository, digest)
-            has_proof = self.holdings.has_proof(repository, digest)
-            if not has_proof and self._images.get(name) is image:
+            if self.allowed is not None:
+                self.allowed.add([digest])
+            if shows_provenance(self._listing(image.record, repository, digest)):
+                self.holdings.record(repository, digest)
+            has_provenance = self.holdings.has_provenance(repository, digest)
+            if not has_provenance and self._images.get(name) is image:
                 self._unproven.add(digest, image)
-            return has_proof
+            return has_provenance
 
         await self._walk(image.record.digest, record)
 

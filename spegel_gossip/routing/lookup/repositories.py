@@ -25,27 +25,27 @@ class NodeRepositories:
     def key_of(self, repository: str, digest: Digest) -> BlobKey:
         return self._lookup.key_of(repository, digest)
 
-    def has_proof(self, repository: str, digest: Digest) -> bool:
-        return self._holdings.has_proof(repository, digest)
+    def has_provenance(self, repository: str, digest: Digest) -> bool:
+        return self._holdings.has_provenance(repository, digest)
 
     def expect(self, repository: str, digest: Digest, *, is_manifest: bool, is_guest: bool = False) -> None:
         self._holdings.expect(repository, digest, is_manifest=is_manifest, is_guest=is_guest)
 
     def received(self, repository: str, digest: Digest) -> None:
-        self._holdings.prove(repository, digest)
+        self._holdings.record(repository, digest)
 
     async def check_copy(self, image: Image, listed: Iterable[Digest]) -> None:
         repository = image.repository
 
         async def check(digest: Digest) -> None:
             if await self._is_on_peer(self.key_of(repository, digest)):
-                self._holdings.prove(repository, digest)
-            elif not self.has_proof(repository, digest):
+                self._holdings.record(repository, digest)
+            elif not self.has_provenance(repository, digest):
                 self._holdings.doubt(repository, digest, until=image.updated_at)
 
         stored = self._store.blobs()
         found = [
-            one for one in dict.fromkeys(listed) if one in stored and not self.has_proof(repository, one)
+            one for one in dict.fromkeys(listed) if one in stored and not self.has_provenance(repository, one)
         ]
         await map_concurrently(check, found, limit=MAX_BLOB_LOOKUPS)
 
@@ -57,7 +57,7 @@ class NodeRepositories:
 
     def is_offered(self, repository: str, digest: Digest) -> bool:
         """Return whether peers can get a stored blob under a repository."""
-        return self.has_proof(repository, digest) and self._lookup.is_shared(digest)
+        return self.has_provenance(repository, digest) and self._lookup.is_shared(digest)
 
     def add_spare(self, image: Image) -> None:
         """Offer a spare's blobs even if the store reports another version of its tag."""

@@ -1,4 +1,4 @@
-"""Surveys all owners of a key, for diagnostic commands."""
+"""Polls all owners of a key, for diagnostic commands."""
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
@@ -18,7 +18,7 @@ NO_ANSWER: Final = KeyResult(is_young=False, has_same_view=False)
 
 
 @dataclass(frozen=True, slots=True)
-class Survey:
+class OwnerPoll:
     """The responses of all owners of a key. An ordinary lookup stops at the first useful one."""
 
     owners: tuple[str, ...]
@@ -42,7 +42,7 @@ class Survey:
         return list(filter(None, map(self.name_of, hashes)))
 
 
-async def survey(key: Key, directory: Directory, directory_client: DirectoryClient) -> Survey:
+async def poll_owners(key: Key, directory: Directory, directory_client: DirectoryClient) -> OwnerPoll:
     """Query all owners of a key concurrently, and collect the responses that arrive within one second."""
     packed = pack_key(key)
     owners = directory.owners(packed)
@@ -66,7 +66,7 @@ async def survey(key: Key, directory: Directory, directory_client: DirectoryClie
     total = _count_holders(current, listed=len(others))
     if total is not None:
         total += len(own)
-    return Survey(owners, answers, sorted(others + own), total, directory.name_of)
+    return OwnerPoll(owners, answers, sorted(others + own), total, directory.name_of)
 
 
 def newest_answer(answers: Iterable[KeyResult]) -> KeyResult:

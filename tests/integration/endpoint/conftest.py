@@ -17,8 +17,8 @@ from spegel_gossip.endpoint.service import RegistryService
 from spegel_gossip.interfaces.routing import Repositories
 from spegel_gossip.net.streaming.pump import Pump
 from spegel_gossip.node.listeners import listen
+from spegel_gossip.oci.allowed_blobs import AllowedBlobs
 from spegel_gossip.oci.filters import ContentFilter
-from spegel_gossip.oci.reach import Reach
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.health import Health
 
@@ -36,8 +36,8 @@ def config() -> RegistryConfig:
 
 
 @pytest.fixture
-def reach() -> Reach:
-    return Reach()
+def allowed() -> AllowedBlobs:
+    return AllowedBlobs()
 
 
 @pytest.fixture
@@ -72,7 +72,7 @@ def service(
     fetcher: MemoryFetcher,
     filters: ContentFilter,
     config: RegistryConfig,
-    reach: Reach,
+    allowed: AllowedBlobs,
     repositories: Repositories | None,
 ) -> RegistryService:
     async def no_next_host(_registry: str, *, by_tag: bool) -> None:
@@ -84,7 +84,7 @@ def service(
         fetcher=fetcher,
         filters=filters,
         config=config,
-        reach=reach,
+        allowed=allowed,
         repositories=repositories,
         resolver=None,
         manifest_downloads=None,

@@ -10,9 +10,9 @@ from fakes.memory_store import MemoryStore
 from fakes.repositories import MemoryRepositories
 from spegel_gossip.interfaces.keys import RepositoryBlob
 from spegel_gossip.oci import media_type as types
+from spegel_gossip.oci.allowed_blobs import AllowedBlobs
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter
-from spegel_gossip.oci.reach import Reach
 from spegel_gossip.oci.reference import TagName
 
 LAYER = b"layer"
@@ -27,24 +27,26 @@ TAG = TagName("docker.io", "library/nginx", "1.27")
 
 
 async def test_an_allowed_request_brings_its_digest_and_children_into_scope(
-    client: HttpClient, store: MemoryStore, reach: Reach
+    client: HttpClient, store: MemoryStore, allowed: AllowedBlobs
 ) -> None:
     digest, asked = store.add_blob(INDEX), store.add_blob(b"another")
     await client.ask(f"/v2/library/nginx/manifests/{digest}?ns=docker.io")
     await client.ask(f"/v2/team/app/blobs/{asked}?ns=ghcr.io")
 
-    assert reach.is_reached(digest)
-    assert reach.is_reached(Digest.of(LAYER))
-    assert reach.is_reached(asked)
+    assert allowed.is_allowed(digest)
+    assert allowed.is_allowed(Digest.of(LAYER))
+    assert allowed.is_allowed(asked)
 
 
 @pytest.mark.parametrize("kind", ["blobs", "manifests"])
-async def test_a_miss_brings_its_digest_into_scope(client: HttpClient, reach: Reach, kind: str) -> None:
+async def test_a_miss_brings_its_digest_into_scope(
+    client: HttpClient, allowed: AllowedBlobs, kind: str
+) -> None:
     digest = Digest.of(INDEX)
 
     assert (await client.ask(f"/v2/library/nginx/{kind}/{digest}?ns=docker.io")).status == 404
 
-    assert reach.is_reached(digest)
+    assert allowed.is_allowed(digest)
 
 
 async def test_the_decision_header_explains_the_response(

@@ -234,7 +234,7 @@ async def test_headers_go_only_to_their_host_and_a_failure_without_them_proves_n
         ProbeOutcome.FAILED,
         ProbeOutcome.INCONCLUSIVE,
     ]
-    assert not results[0].proves_public
+    assert not results[0].shows_public_repository
     assert ["X-Key: secret" in one for one in (*requests, *redirected)] == [True, True, True, False]
 
 

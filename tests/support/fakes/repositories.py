@@ -15,7 +15,7 @@ class MemoryRepositories:
     def key_of(self, repository, digest):
         return RepositoryBlob(repository, digest)
 
-    def has_proof(self, repository, digest):
+    def has_provenance(self, repository, digest):
         return (repository, digest) in self.proofs
 
     def expect(self, repository, digest, *, is_manifest, is_guest=False):

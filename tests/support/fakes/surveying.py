@@ -99,7 +99,7 @@ class SurveyingNode:
                 SurveyRequest(
                     image=image,
                     stored_at_ms=_now_ms() - age,
-                    must_open=True,
+                    asks_for_image=True,
                     follows_pull=follows_pull,
                     is_stored=lambda image=image: image not in self.removed,
                 )
@@ -139,7 +139,7 @@ class SurveyingCluster:
         return [at for at, asked, _ in self.asked if asked == image]
 
     async def open_among(self, images):
-        return [image for image in images if await self.nodes[-1].probes.access.is_open(image)]
+        return [image for image in images if await self.nodes[-1].probes.access.is_public_image(image)]
 
     def fullest_bucket(self):
         return fullest_bucket([at for at, _, result in self.asked if result.status in {400, 403, 404}])

@@ -12,7 +12,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.media_type import OCI_MANIFEST
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.routing.directory.messages import KeyResult
-from spegel_gossip.routing.lookup.views import Survey
+from spegel_gossip.routing.lookup.views import OwnerPoll
 
 NAME = Reference.parse("registry.lab/team/app:v1").tag_name
 IMAGE = TagChanged(NAME, Descriptor(Digest.of(b"a manifest"), 10, OCI_MANIFEST), updated_at=0.0)
@@ -25,8 +25,8 @@ async def test_a_truncated_holder_list_makes_the_node_count_a_lower_bound(
     names = {number: f"node-{number}" for number in range(holders)}
     answer = KeyResult(is_young=False, has_same_view=True, holders=tuple(names), size=10)
 
-    async def survey(_key):
-        return Survey(("o",), {"o": answer}, sorted(names.values()), len(names), names.get)
+    async def poll_owners(_key):
+        return OwnerPoll(("o",), {"o": answer}, sorted(names.values()), len(names), names.get)
 
     # The image was collected a moment ago, so its size is not known.
     empty = MemoryStore()
@@ -34,7 +34,7 @@ async def test_a_truncated_holder_list_makes_the_node_count_a_lower_bound(
         tags=lambda: {NAME: IMAGE}, blobs=empty.blobs, open=empty.open, known_manifest=empty.known_manifest
     )
     config = SimpleNamespace(node_name="node-0")
-    parts = SimpleNamespace(store=store, lookup=SimpleNamespace(survey=survey), config=config)
+    parts = SimpleNamespace(store=store, lookup=SimpleNamespace(poll_owners=poll_owners), config=config)
     snapshots = Snapshots(parts, None, started_at=0.0, full_digest=None)
 
     [image] = (await snapshots.images({}))["images"]
@@ -51,14 +51,14 @@ async def test_an_image_size_recovers_from_a_failed_read(autojump_clock) -> None
     async def fail(_digest):
         raise ContentStoreUnavailableError("containerd is restarting")
 
-    async def survey(_key):
-        return Survey((), {}, [], None, {}.get)
+    async def poll_owners(_key):
+        return OwnerPoll((), {}, [], None, {}.get)
 
     store = SimpleNamespace(
         tags=lambda: {NAME: tag}, blobs=memory.blobs, open=fail, known_manifest=memory.known_manifest
     )
     config = SimpleNamespace(node_name="node-0")
-    parts = SimpleNamespace(store=store, lookup=SimpleNamespace(survey=survey), config=config)
+    parts = SimpleNamespace(store=store, lookup=SimpleNamespace(poll_owners=poll_owners), config=config)
     snapshots = Snapshots(parts, None, started_at=0.0, full_digest=None)
     assert (await snapshots.images({}))["images"][0]["size"] == 0
 

@@ -9,7 +9,7 @@ from spegel_gossip.routing.directory.messages import (
     SwarmState,
     TagVersion,
 )
-from spegel_gossip.routing.lookup.views import Survey
+from spegel_gossip.routing.lookup.views import OwnerPoll
 
 NAMES = {1: "a", 2: "b", 3: "c", 4: "d"}
 OLD, NEW = Digest.of(b"v1"), Digest.of(b"v2")
@@ -21,8 +21,8 @@ def answer(*, is_young: bool = False, **fields) -> KeyResult:
 
 def report_of(*answers: KeyResult, holders: tuple[str, ...] = ()) -> KeyReport:
     owners = ("x", "y", "z")
-    survey = Survey(owners, dict(zip(owners, answers, strict=False)), list(holders), len(holders), NAMES.get)
-    return KeyReport(survey, SimpleNamespace(get=lambda _name: None, tcp_failure=lambda _name: None))
+    poll = OwnerPoll(owners, dict(zip(owners, answers, strict=False)), list(holders), len(holders), NAMES.get)
+    return KeyReport(poll, SimpleNamespace(get=lambda _name: None, tcp_failure=lambda _name: None))
 
 
 def test_a_silent_owner_is_listed_as_unanswered() -> None:

@@ -38,9 +38,9 @@ def spec(*args, **variables):
     return {"containers": [{"name": "mirror", "args": ["run", *args], "env": env}]}
 
 
-def survey(responses, pod_spec, **labels):
+def read_kubelets(responses, pod_spec, **labels):
     nodes = {name: node(name, labels=labels) for name in responses}
-    return eviction.survey(Kubelets(responses), dict.fromkeys(nodes, pod_spec), nodes)
+    return eviction.read_kubelets(Kubelets(responses), dict.fromkeys(nodes, pod_spec), nodes)
 
 
 @pytest.mark.parametrize(
@@ -75,7 +75,7 @@ def survey(responses, pod_spec, **labels):
     ],
 )
 def test_a_floor_must_be_above_every_threshold(responses, floor, needed):
-    found = survey({"n1": responses}, spec(MIN_FREE_SPACE=floor))
+    found = read_kubelets({"n1": responses}, spec(MIN_FREE_SPACE=floor))
 
     assert not found.unread
     assert (found.safe_floor if found.endangered else None) == needed
@@ -92,7 +92,7 @@ def test_quantities_are_read_as_in_kubernetes(text, value):
 def test_the_strictest_pool_decides():
     pools = {"a": kubelet(USUAL), "b": kubelet({"nodefs.available": "30%"}), "c": STRICT}
 
-    found = survey(pools, spec())
+    found = read_kubelets(pools, spec())
 
     assert (found.endangered, found.safe_floor) == (["b", "c"], 31)
     assert "of b evicts pods below 30% free (evictionHard nodefs.available: 30%)" in found.cause
@@ -113,14 +113,14 @@ def test_the_strictest_pool_decides():
     ],
 )
 def test_only_a_mirror_that_may_store_something_endangers_its_node(pod_spec, is_endangered):
-    assert bool(survey({"n1": STRICT}, pod_spec, pool="gpu").endangered) == is_endangered
+    assert bool(read_kubelets({"n1": STRICT}, pod_spec, pool="gpu").endangered) == is_endangered
 
 
 def test_nodes_that_cannot_be_read_are_assumed_to_have_the_default():
     kubelets = Kubelets({"eks": kubelet({"nodefs.available": "10%"}), "odd": {"configz": {}}, "file": STRICT})
     specs = dict.fromkeys(["eks", "odd", "silent", "down"], spec()) | {"file": spec("--config=/a.toml")}
 
-    found = eviction.survey(kubelets, specs, {"down": node("down", is_ready=False)})
+    found = eviction.read_kubelets(kubelets, specs, {"down": node("down", is_ready=False)})
 
     assert sorted(map(sorted, found.unread.values())) == [["down"], ["file"], ["odd", "silent"]]
     assert (found.endangered, found.safe_floor) == ([], 16)
@@ -129,7 +129,7 @@ def test_nodes_that_cannot_be_read_are_assumed_to_have_the_default():
 def test_a_refusal_is_not_repeated_for_every_node():
     kubelets = Kubelets({}, ForbiddenError("no"))
 
-    found = eviction.survey(kubelets, {f"n{number}": spec() for number in range(100)}, {})
+    found = eviction.read_kubelets(kubelets, {f"n{number}": spec() for number in range(100)}, {})
 
     assert [len(nodes) for nodes in found.unread.values()] == [100]
     assert kubelets.requests <= eviction.PARALLEL_READS
@@ -152,12 +152,12 @@ def test_a_refusal_is_not_repeated_for_every_node():
 def test_a_floor_below_the_image_collection_is_a_warning_that_its_remedy_ends(high, flags, warnings):
     kubelets = {"n1": kubelet(USUAL, imageGCHighThresholdPercent=high, imageMaximumGCAge="0s")}
 
-    found = collection_warnings(survey(kubelets, spec(*flags)), with_imports={"n1"})
+    found = collection_warnings(read_kubelets(kubelets, spec(*flags)), with_imports={"n1"})
 
     for word, warning in zip(warnings, found, strict=True):
         assert word in warning.title
         (floor,) = re.findall(r"\d+%", warning.remedy)
-        after = survey(kubelets, spec(*flags, f"--min-free-space={floor}"))
+        after = read_kubelets(kubelets, spec(*flags, f"--min-free-space={floor}"))
         assert list(collection_warnings(after, with_imports={"n1"})) == []
 
 
@@ -165,10 +165,10 @@ def test_a_floor_below_the_image_collection_is_a_warning_that_its_remedy_ends(hi
     ("flag", "count"), [("--keep-layers", 0), ("--warm-on=pool=gpu:app", 1), ("--warm-on=pool=db:app", 0)]
 )
 def test_collection_by_age_matters_only_where_the_mirror_stores_copies(flag, count):
-    found = survey({"n1": kubelet(USUAL, imageMaximumGCAge="168h0m0s")}, spec(flag), pool="gpu")
+    found = read_kubelets({"n1": kubelet(USUAL, imageMaximumGCAge="168h0m0s")}, spec(flag), pool="gpu")
 
     assert len(list(collection_warnings(found, with_imports={"n1"}))) == count
 
 
 def test_spares_endanger_a_node_whose_containerd_keeps_its_layers():
-    assert survey({"n1": STRICT}, spec("--min-copies=2")).without_idle({"n1"}).endangered == ["n1"]
+    assert read_kubelets({"n1": STRICT}, spec("--min-copies=2")).without_idle({"n1"}).endangered == ["n1"]

@@ -8,6 +8,6 @@ downloads      tells a failing download of a manifest from a refused one
 survey         learns what an outage requires while the registry is up
 survey_queue   decides which image is surveyed next, and when
 survey_turn    lets one node at a time survey a registry
-access         remembers which repositories are public, which images are open, and which are blocked
-reachability   remembers how far the cluster's probes of a registry have got
+access         remembers which repositories are public, which images are public, and which are blocked
+contacts       remembers how far the cluster's probes of a registry have got
 """

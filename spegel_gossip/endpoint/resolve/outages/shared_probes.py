@@ -11,8 +11,8 @@ import trio
 
 from spegel_gossip.endpoint import metrics
 from spegel_gossip.endpoint.resolve.outages.access import Access
+from spegel_gossip.endpoint.resolve.outages.contacts import ContactHistory
 from spegel_gossip.endpoint.resolve.outages.evidence import HOST, MAX_PLACES, Evidence, FailureRun, Place
-from spegel_gossip.endpoint.resolve.outages.reachability import Reachability
 from spegel_gossip.interfaces.routing import Facts
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.probes.all_hosts import combine_hosts
@@ -139,7 +139,7 @@ class ProbeRunner:
     ) -> None:
         self.logins = logins
         self.access = Access(facts, endpoints_of)
-        self.reachability = Reachability(facts, unix_ms)
+        self.contacts = ContactHistory(facts, unix_ms)
         self.unix_ms = unix_ms
         self.registries: BoundedTable[str, KnownRegistry] = BoundedTable(MAX_REGISTRIES)
         self.raw_probe = probe
@@ -168,10 +168,10 @@ class ProbeRunner:
         return known.check_result if (known := self.registries.get(registry)) else NO_RESULT
 
     def best_contact(self, registry: str) -> Contact:
-        return self.reachability.contact(registry, self.latest_result(registry))
+        return self.contacts.contact(registry, self.latest_result(registry))
 
     async def adopt_contact(self, registry: str) -> Contact:
-        await self.reachability.adopt(registry, self.latest_result(registry))
+        await self.contacts.adopt(registry, self.latest_result(registry))
         return self.best_contact(registry)
 
     def is_slow_to_fail(self, name: Reference) -> bool:
@@ -269,7 +269,7 @@ class ProbeRunner:
     async def has_had_root(self, registry: str) -> bool:
         """Return whether `/v2/` has ever worked at the registry itself, so that a 404 there is a fault."""
         servers = [pending_at(one) for one in await self._endpoints_of(registry) if not one.is_cache]
-        return any([await self.reachability.has_had_root(registry, server) for server in servers])
+        return any([await self.contacts.has_had_root(registry, server) for server in servers])
 
     async def _without_rootless(self, name: Reference, kind: ProbeKind, result: ProbeResult) -> ProbeResult:
         """Treat a 404 for `/v2/` as a failure only at a host where `/v2/` has worked before.
@@ -279,7 +279,7 @@ class ProbeRunner:
         """
         hosts = [*result.hosts]
         for index, host in enumerate(hosts):
-            if host.lacks_route and not await self.reachability.has_had_root(name.registry, host):
+            if host.lacks_route and not await self.contacts.has_had_root(name.registry, host):
                 missing = replace(host, outcome=ProbeOutcome.NOT_FOUND)
                 if kind.is_check:
                     hosts[index] = replace(missing, step=ResolveStep.TOKEN)
@@ -300,7 +300,7 @@ class ProbeRunner:
         server = result.server
         if result.outcome is not ProbeOutcome.NOT_FOUND or server is None or not server.outcome.is_failure:
             return result
-        if not await self.reachability.has_reached_server(registry):
+        if not await self.contacts.has_reached_server(registry):
             return result
         return replace(
             server,
@@ -314,9 +314,9 @@ class ProbeRunner:
 
     def publish(self, name: Reference, kind: ProbeKind, result: ProbeResult) -> None:
         """Share what a result proves with the cluster."""
-        self.reachability.record(name.registry, result)
+        self.contacts.record(name.registry, result)
         if result.server is not None and kind.is_check:
-            self.reachability.record_root(name.registry, result.server)
+            self.contacts.record_root(name.registry, result.server)
         if result.server is not None and not kind.is_check:
             self.start_soon(partial(self.access.record, name, result.server, self.unix_ms()))
 

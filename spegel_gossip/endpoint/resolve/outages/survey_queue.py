@@ -17,7 +17,7 @@ from typing import Final
 
 import trio
 
-from spegel_gossip.admission.names import can_open_images
+from spegel_gossip.admission.names import can_make_images_public
 from spegel_gossip.endpoint.resolve.outages.access import Access
 from spegel_gossip.endpoint.resolve.outages.shared_probes import ProbeRunner
 from spegel_gossip.endpoint.resolve.outages.survey import SurveyEnding, SurveyResult, SurveySender
@@ -79,8 +79,8 @@ class SurveyRequest:
 
     stored_at_ms: int
 
-    must_open: bool
-    """Whether the image has cover only if it is open. Only such a survey is repeated until it is answered."""
+    asks_for_image: bool
+    """Whether the image has cover only if it is public. Only such a survey is repeated until an answer."""
 
     follows_pull: bool
     """Whether the registry has just resolved a pull of the image."""
@@ -116,7 +116,7 @@ class _RegistrySurveys:
     def add(self, request: SurveyRequest) -> SurveyRequest:
         """Queue a survey, or merge it into the one that waits for its image. Return the waiting survey."""
         waiting = self.waiting[request.image] = self.waiting.get(request.image, request)
-        waiting.must_open |= request.must_open
+        waiting.asks_for_image |= request.asks_for_image
         waiting.follows_pull |= request.follows_pull
         waiting.stored_at_ms = max(waiting.stored_at_ms, request.stored_at_ms)
         self._ranked = []
@@ -234,14 +234,14 @@ class Surveyor:
         probes, image = self._probes, request.image
         if await self._drop_if_needless(queue, request, probes.access):
             return
-        must_open = await self._must_open(request, probes.access)
-        result = await queue.sender.send(image, must_open=must_open)
+        asks_for_image = await self._must_open(request, probes.access)
+        result = await queue.sender.send(image, asks_for_image=asks_for_image)
         is_answered = result.ending is SurveyEnding.ANSWERED
         self._due_at_ms[request.subject] = probes.unix_ms() + (
             SURVEY_INTERVAL_MS if is_answered else SURVEY_RETRY_MS
         )
         self._record(queue, request, result)
-        if is_answered or not must_open:
+        if is_answered or not asks_for_image:
             self._drop(queue, image)
         await queue.turn.rest(max(SURVEY_SPACING, result.misses * MISS_PAUSE))
 
@@ -277,10 +277,10 @@ class Surveyor:
         return True
 
     async def _must_open(self, request: SurveyRequest, access: Access) -> bool:
-        if not request.must_open or await access.is_open(request.image):
+        if not request.asks_for_image or await access.is_public_image(request.image):
             return False
         hosts = await access.endpoints_of(request.image.registry)
-        return any(map(can_open_images, [one for one in hosts if not one.is_cache] or hosts))
+        return any(map(can_make_images_public, [one for one in hosts if not one.is_cache] or hosts))
 
     async def _must_renew(self, request: SurveyRequest, access: Access) -> bool:
         now_ms = self._probes.unix_ms()

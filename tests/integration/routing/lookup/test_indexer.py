@@ -12,9 +12,9 @@ from integration.routing.lookup.nodes import Nodes, until_true
 from spegel_gossip.interfaces.content import BlobAdded, BlobRemoved, ImageChanged, ImageRemoved, TagChanged
 from spegel_gossip.interfaces.routing import NoHolderError
 from spegel_gossip.oci import media_type as types
+from spegel_gossip.oci.allowed_blobs import AllowedBlobs
 from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
-from spegel_gossip.oci.reach import Reach
 from spegel_gossip.oci.reference import Reference, TagName
 from spegel_gossip.routing.lookup import private_blobs, shared_content
 from spegel_gossip.routing.lookup.holdings import Holdings
@@ -34,7 +34,7 @@ def reader(*contents: bytes, allows: Callable[..., bool] = lambda *_: True) -> I
     store = MemoryStore()
     for content in contents:
         store.add_blob(content)
-    return ImageIndexer(store, Holdings(), reach=Reach(), allows=allows)
+    return ImageIndexer(store, Holdings(), allowed=AllowedBlobs(), allows=allows)
 
 
 async def test_an_image_references_all_of_its_local_blobs(nursery: trio.Nursery) -> None:
@@ -43,8 +43,8 @@ async def test_an_image_references_all_of_its_local_blobs(nursery: trio.Nursery)
     nursery.start_soon(indexer.run)
     indexer.enqueue(ImageChanged(Reference.parse(str(SHOWN)), Digest.of(whole), 0.0))
     digests = [Digest.of(one) for one in (whole, image, CONFIG, LAYER)]
-    await until_true(lambda: all(map(indexer.reach.is_reached, digests)))
-    assert not indexer.reach.is_reached(Digest.of(SECRET))
+    await until_true(lambda: all(map(indexer.allowed.is_allowed, digests)))
+    assert not indexer.allowed.is_allowed(Digest.of(SECRET))
 
 
 async def test_with_a_filter_only_what_an_allowed_image_or_request_reaches_is_advertised(
@@ -65,7 +65,7 @@ async def test_with_a_filter_only_what_an_allowed_image_or_request_reaches_is_ad
     await until_true(lambda: a.lookup.counts().advertised == 5)
     with pytest.raises(NoHolderError):
         await b.lookup.lookup(Digest.of(SECRET))
-    indexer.reach.add([Digest.of(SECRET)])
+    indexer.allowed.add([Digest.of(SECRET)])
     await until_true(lambda: a.lookup.counts().advertised == 6)
 
 
@@ -83,7 +83,7 @@ async def test_with_a_filter_an_image_pulled_by_its_digest_is_advertised_after_a
         await node.lookup.on_content(ImageChanged(pinned, Digest.of(content), 0.0))
 
     await until_true(lambda: node.lookup.counts().advertised == 3)  # both images list the config
-    assert not indexer.reach.is_reached(Digest.of(SECRET))
+    assert not indexer.allowed.is_allowed(Digest.of(SECRET))
 
 
 DECOY, PRIVATE = manifest(SECRET, LAYER), manifest(SECRET)
@@ -98,19 +98,19 @@ async def holder(nodes, names, *, name="a", filtered=HIDDEN.repository, state_di
         root = Digest.of(DECOY if image == SHOWN else PRIVATE)
         await node.lookup.on_content(ImageChanged(Reference.parse(str(image)), root, 0.0))
         await settle()
-    return node.lookup, indexer.reach
+    return node.lookup, indexer.allowed
 
 
 @pytest.mark.parametrize("names", [(SHOWN, HIDDEN), (HIDDEN, SHOWN)])
 async def test_a_layer_of_a_filtered_image_is_private_until_it_is_removed(nodes, names):
-    lookup, reach = await holder(nodes, names)
+    lookup, allowed = await holder(nodes, names)
 
     assert [lookup.is_shared(Digest.of(one)) for one in (SECRET, LAYER)] == [False, True]
     assert lookup.counts().advertised == 1
 
     await lookup.on_content(BlobRemoved(Digest.of(SECRET)))
     assert not lookup.is_shared(Digest.of(SECRET))
-    reach.add([Digest.of(SECRET)])
+    allowed.add([Digest.of(SECRET)])
     assert lookup.is_shared(Digest.of(SECRET))
 
 
@@ -128,12 +128,12 @@ async def test_a_layer_stays_private_without_its_image_until_the_filter_changes(
 
 async def test_many_filtered_digests_do_not_evict_a_stored_one(nodes, monkeypatch):
     monkeypatch.setattr(private_blobs, "MAX_ABSENT", 10)
-    lookup, reach = await holder(nodes, [HIDDEN])
+    lookup, allowed = await holder(nodes, [HIDDEN])
 
-    reach.exclude(HIDDEN.registry, HIDDEN.repository, (Digest.of(bytes(size)) for size in range(100)))
-    reach.add([Digest.of(SECRET)])
+    allowed.exclude(HIDDEN.registry, HIDDEN.repository, (Digest.of(bytes(size)) for size in range(100)))
+    allowed.add([Digest.of(SECRET)])
 
-    assert len(reach.private) <= 12
+    assert len(allowed.private) <= 12
     assert not lookup.is_shared(Digest.of(SECRET))
 
 
@@ -149,26 +149,26 @@ async def test_old_digests_are_forgotten_unless_a_local_blob_or_image_has_them(
     indexer.enqueue(ImageChanged(Reference.parse(str(SHOWN)), Digest.of(image), 0.0))
     await settle()
     stored, *others = (Digest.of(bytes(size)) for size in range(100))
-    indexer.reach.add([stored])
+    indexer.allowed.add([stored])
     shared.blob_added(stored, 1, is_hidden=False)
 
     for digest in others:
-        indexer.reach.add([digest])
+        indexer.allowed.add([digest])
         if were_stored:
             shared.blob_added(digest, 1, is_hidden=False)
             shared.blob_removed(digest)
 
-    assert not any(map(indexer.reach.is_reached, others[:-20]))
-    assert all(map(indexer.reach.is_reached, [stored, Digest.of(LAYER), *others[-10:]]))
+    assert not any(map(indexer.allowed.is_allowed, others[:-20]))
+    assert all(map(indexer.allowed.is_allowed, [stored, Digest.of(LAYER), *others[-10:]]))
 
 
 async def test_forgetting_a_removed_image_exposes_no_private_layer(nodes, monkeypatch):
     monkeypatch.setattr(shared_content, "RECENT_DIGESTS", 10, raising=False)
-    lookup, reach = await holder(nodes, [SHOWN, HIDDEN])
+    lookup, allowed = await holder(nodes, [SHOWN, HIDDEN])
     for name in (SHOWN, HIDDEN):
         await lookup.on_content(ImageRemoved(Reference.parse(str(name))))
 
-    reach.add(Digest.of(bytes(size)) for size in range(100))
-    reach.add([Digest.of(SECRET), Digest.of(CONFIG)])
+    allowed.add(Digest.of(bytes(size)) for size in range(100))
+    allowed.add([Digest.of(SECRET), Digest.of(CONFIG)])
 
     assert [one for one in (DECOY, SECRET, CONFIG, LAYER) if lookup.is_shared(Digest.of(one))] == [LAYER]

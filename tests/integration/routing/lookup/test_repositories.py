@@ -237,7 +237,7 @@ async def test_a_copy_in_another_repository_does_not_make_a_layer_dispensable(no
 
 
 async def test_a_base_layer_keeps_all_local_repositories_and_forgets_the_removed_ones(nodes, monkeypatch):
-    monkeypatch.setattr(holdings, "RECENT_PROOFS", 10)
+    monkeypatch.setattr(holdings, "RECENT_RECORDS", 10)
     a = await Holder.start(nodes)
     await a.add(base := manifest(LAYER), LAYER)
     kept, removed = ([f"r.test/{kind}/{number}" for number in range(100)] for kind in ("kept", "removed"))

@@ -65,9 +65,9 @@ async def until_advertised(node: LookupNode, owners: tuple[LookupNode, ...], key
     """Wait until all owners name a node as a holder."""
     with trio.fail_after(WAIT_TIMEOUT):
         while True:
-            survey = await owners[0].lookup.survey(key)
-            naming = [one for one in survey.answers.values() if node.name in survey.names(one.holders)]
-            if len(naming) == len(survey.owners):
+            poll = await owners[0].lookup.poll_owners(key)
+            naming = [one for one in poll.answers.values() if node.name in poll.names(one.holders)]
+            if len(naming) == len(poll.owners):
                 return
             await trio.sleep(0.02)
 
@@ -348,14 +348,14 @@ async def test_ring_shares_are_the_same_everywhere_and_add_up(nodes: Nodes) -> N
     assert len({node.lookup.ring.epoch for node in everybody}) == 1
 
 
-async def test_a_survey_shows_what_each_owner_says(nodes: Nodes) -> None:
+async def test_a_poll_shows_what_each_owner_says(nodes: Nodes) -> None:
     a, b, c = await nodes.three()
     await add(a, BLOB, size=9)
     await until_advertised(a, (b, c), BLOB)
-    survey = await b.lookup.survey(BLOB)
-    assert survey.owners == tuple(survey.answers) == b.owners(BLOB)
-    assert all(answer.has_same_view for answer in survey.answers.values())
-    assert (survey.holders, survey.size) == (["a"], 9)
+    poll = await b.lookup.poll_owners(BLOB)
+    assert poll.owners == tuple(poll.answers) == b.owners(BLOB)
+    assert all(answer.has_same_view for answer in poll.answers.values())
+    assert (poll.holders, poll.size) == (["a"], 9)
 
 
 async def test_a_holder_is_found_just_after_all_owners_died(

@@ -118,7 +118,7 @@ async def test_an_exchange_from_either_side_brings_a_missed_purge(
     nursery.start_soon((informed if starter == "informed" else returning).declarations.run)
 
     await until_true(lambda: returning.lookup.tag_observed_at(TAG, OLD) is None)
-    assert "returning" not in (await returning.lookup.survey(TAG)).holders
+    assert "returning" not in (await returning.lookup.poll_owners(TAG)).holders
 
 
 async def test_the_record_of_a_member_that_misses_a_purge_is_ignored(nodes: Nodes) -> None:
@@ -164,7 +164,7 @@ async def test_conflicting_digests_are_shown_newest_first(nodes: Nodes) -> None:
     await pulled(b, NEW)
     await until_named(c, NEW)
 
-    report = KeyReport(await c.lookup.survey(TAG), None)
+    report = KeyReport(await c.lookup.poll_owners(TAG), None)
 
     assert [(one["digest"], *one["holders"]) for one in report.namings()] == [
         (str(NEW), "b"),
@@ -173,8 +173,8 @@ async def test_conflicting_digests_are_shown_newest_first(nodes: Nodes) -> None:
     assert report.digest == NEW
     for node in (a, b, c):
         await until_named(node, NEW)
-        survey = await node.lookup.survey(TAG)
-        assert (survey.holders, survey.total) == (["b"], 1)
+        poll = await node.lookup.poll_owners(TAG)
+        assert (poll.holders, poll.total) == (["b"], 1)
 
 
 async def test_observations_and_purges_survive_a_restart(nodes: Nodes, tmp_path: Path) -> None:

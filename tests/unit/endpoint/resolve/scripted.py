@@ -93,7 +93,7 @@ class ScriptedNode(LoneResolver):
         self.catalog, self.upstreams = self.resolver.catalog, self.resolver.upstreams
         self.probes, self.facts = self.upstreams.probes, self.catalog.facts
         if is_reached:
-            self.probes.reachability.record(REGISTRY, DENIED)
+            self.probes.contacts.record(REGISTRY, DENIED)
         nursery.start_soon(self.resolver.run)
 
     async def _endpoints_of(self, _registry):
@@ -125,12 +125,12 @@ class ScriptedNode(LoneResolver):
         await trio.sleep(A_MOMENT)
         return run
 
-    def survey(self, name=APP, *, must_open=False, follows_pull=False):
+    def survey(self, name=APP, *, asks_for_image=False, follows_pull=False):
         self.upstreams.surveyor.request(
             SurveyRequest(
                 image=pinned(name, ROOT),
                 stored_at_ms=self.catalog.cluster_ms(),
-                must_open=must_open,
+                asks_for_image=asks_for_image,
                 follows_pull=follows_pull,
                 is_stored=lambda: True,
             )

@@ -37,7 +37,7 @@ NEW_IMAGE = replace(FIRST, origin=Origin.ABSENT)
 IMPORT = replace(FIRST, origin=Origin.IMPORTED)
 RETAG = replace(FIRST, origin=Origin.RETAGGED)
 OUTAGE = replace(FIRST, probe=ERROR)
-RATE_LIMIT = replace(RETRY, probe=THROTTLED, is_public=True)
+RATE_LIMIT = replace(RETRY, probe=THROTTLED, is_public_repository=True)
 HANGING = replace(FIRST, check=STALLED, may_hang=True, furthest=Contact.RESPONDED)
 
 DECISIONS = {
@@ -82,7 +82,7 @@ DECISIONS = {
     Action.DEFER: {
         "a contradicted rate limit": replace(RATE_LIMIT, is_contradicted=True),
         "an import that the registry lacks": replace(
-            IMPORT, probe=NOT_FOUND, is_public=True, failed_ago=RETRY_AFTER
+            IMPORT, probe=NOT_FOUND, is_public_repository=True, failed_ago=RETRY_AFTER
         ),
         "a reserved name under registry": replace(
             IMPORT, policy=ResolvePolicy.REGISTRY, has_reserved_name=True
@@ -106,7 +106,7 @@ DECISIONS = {
         "an error with unknown hosts": replace(FIRST, probe=changed(ERROR, has_unknown_hosts=True)),
         "a rate limit on a first attempt": replace(RATE_LIMIT, failed_ago=None),
         "a rate limit long after the failure": replace(RATE_LIMIT, failed_ago=MEMORY),
-        "a rate limit on a private image": replace(RATE_LIMIT, is_public=False),
+        "a rate limit on a private image": replace(RATE_LIMIT, is_public_repository=False),
         "a rate limit that another pull has passed": replace(RATE_LIMIT, is_under_way=True),
         "a rate limit with unknown hosts": replace(
             RATE_LIMIT, probe=changed(THROTTLED, has_unknown_hosts=True)

@@ -48,9 +48,9 @@ BLOCK_PAGE = changed(ERROR, outcome=ProbeOutcome.DENIED, status=403, is_block_pa
 
 async def opens(node, result, endpoints=(SERVER,)):
     node.result, node.endpoints = result, list(endpoints)
-    node.survey(must_open=True)
+    node.survey(asks_for_image=True)
     await trio.sleep(1 + result.step_seconds)
-    return await node.probes.access.is_open(IMAGE)
+    return await node.probes.access.is_public_image(IMAGE)
 
 
 @pytest.mark.parametrize(
@@ -81,7 +81,7 @@ async def test_what_a_cache_serves_is_open_only_on_the_nodes_that_use_it(start):
     assert await opens(node, behind(FOUND), [CACHE])
 
     for peer.endpoints, is_open in (([CACHE, SERVER], True), ([SERVER], False)):
-        assert await peer.probes.access.is_open(IMAGE) == is_open
+        assert await peer.probes.access.is_public_image(IMAGE) == is_open
 
 
 async def test_a_cache_that_resolves_no_tags_opens_nothing(node):
@@ -92,7 +92,7 @@ async def test_a_cache_that_resolves_no_tags_opens_nothing(node):
     node.result = behind(FOUND, FOUND)
     await trio.sleep(2 * MISS_PAUSE)
 
-    assert await node.probes.access.is_open(IMAGE)
+    assert await node.probes.access.is_public_image(IMAGE)
 
 
 async def test_a_caches_404_is_no_refusal_while_its_registry_is_down(node):
@@ -101,7 +101,7 @@ async def test_a_caches_404_is_no_refusal_while_its_registry_is_down(node):
     node.result = behind(FOUND)
     await trio.sleep(2 * MISS_PAUSE)
 
-    assert await node.probes.access.is_open(IMAGE)
+    assert await node.probes.access.is_public_image(IMAGE)
 
 
 @pytest.mark.parametrize(
@@ -121,7 +121,10 @@ async def test_the_latest_answer_decides_whatever_its_clock_says(node, results, 
         ever_earlier_ms = 100 - number
         await access.record(IMAGE, result, ever_earlier_ms)
 
-    assert (await access.is_public(APP), await access.is_open(IMAGE)) == (is_public, is_open)
+    assert (await access.is_public_repository(APP), await access.is_public_image(IMAGE)) == (
+        is_public,
+        is_open,
+    )
 
 
 @pytest.mark.parametrize("outcome", [ProbeOutcome.FOUND, ProbeOutcome.DENIED, ProbeOutcome.INCONCLUSIVE])
@@ -153,7 +156,7 @@ async def test_the_cluster_waits_for_each_request_of_a_refused_test_pull(start):
     node = start(is_reached=False)
     node.result, node.containerd.guest_outcome = REFUSED, ProbeOutcome.DENIED
     for name in (APP, WEB):
-        node.survey(name, must_open=True)
+        node.survey(name, asks_for_image=True)
 
     for pause, test_pulls in ((TEST_PULL_MISSES * MISS_PAUSE - 1, 1), (2, 2)):
         await trio.sleep(pause)

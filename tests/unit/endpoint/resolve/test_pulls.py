@@ -193,7 +193,7 @@ async def test_a_pull_shows_blocked_probes_only_if_they_could_not_connect_then_o
 
     node.upstreams.pull_succeeded(APP, resolved_at_ms=node.catalog.cluster_ms(), could_connect=could_connect)
 
-    assert bool(await node.probes.reachability.blocked_at_ms(REGISTRY)) == is_blocked
+    assert bool(await node.probes.contacts.blocked_at_ms(REGISTRY)) == is_blocked
 
 
 @pytest.mark.parametrize("result", [DENIED, BAD_CERTIFICATE, changed(ERROR, contact=DENIED.contact)])

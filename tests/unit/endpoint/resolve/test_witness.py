@@ -146,7 +146,7 @@ async def test_what_a_witness_has_seen_still_holds_in_a_later_outage(start, resu
     await trio.sleep(1)
 
     assert (await node.resolver.preview(APP)).candidate.digest == (result.digest or ROOT)
-    assert await node.probes.access.is_open(pinned(APP, ROOT)) == (result is not DENIED)
+    assert await node.probes.access.is_public_image(pinned(APP, ROOT)) == (result is not DENIED)
 
 
 @pytest.mark.parametrize(

@@ -2,10 +2,10 @@
 
 Operators choose which images to share by name, but a content store knows only digests. One layer can also
 belong to both a shared and an excluded image. A digest is therefore served only after an image or request
-with an allowed name has referenced it. Such a digest is called "reached".
+with an allowed name has referenced it.
 
 Anyone can list any digest in an allowed image, so that proves nothing about a layer that a filtered
-repository references too. Such a digest is "private", and is not reached, whichever reference came first.
+repository references too. Such a digest is "private", and is not allowed, whichever reference came first.
 """
 
 from collections.abc import Callable, Iterable
@@ -25,10 +25,10 @@ type Repository = tuple[str, str]
 """A (normalised registry, repository) pair."""
 
 
-class Reach:
+class AllowedBlobs:
     def __init__(self) -> None:
         self._allowed: BoundedTable[Digest, None] = BoundedTable(MAX_DIGESTS)
-        self.on_reached: Callable[[Digest], None] = lambda _digest: None
+        self.on_allowed: Callable[[Digest], None] = lambda _digest: None
         """Called when `add` records a digest that was not known before."""
         self.private: dict[Digest, Repository] = {}
         """The first filtered repository that referenced each private digest, oldest first."""
@@ -41,7 +41,7 @@ class Reach:
             is_new = digest not in self._allowed
             self._allowed[digest] = None
             if is_new:
-                self.on_reached(digest)
+                self.on_allowed(digest)
 
     def exclude(self, registry: str, repository: str, digests: Iterable[Digest]) -> None:
         """Record that an image or request in this filtered repository references these digests."""
@@ -61,5 +61,5 @@ class Reach:
         for digest in absent[keep:]:
             del self._allowed[digest]
 
-    def is_reached(self, digest: Digest) -> bool:
+    def is_allowed(self, digest: Digest) -> bool:
         return digest in self._allowed and digest not in self.private

@@ -105,7 +105,7 @@ class _Evidence:
         )
 
 
-class PullProof:
+class PullCheck:
     def __init__(
         self,
         config: NodeConfig,
@@ -149,7 +149,7 @@ class PullProof:
         if pulls:
             await trio.sleep(CANCEL_DELAY)
 
-    async def prove(self, _arguments: Mapping[str, str]) -> FindingsShape:
+    async def run(self, _arguments: Mapping[str, str]) -> FindingsShape:
         if self._config.write_hosts and self._is_paused():
             paused = Check.PULL.warn("not proven, because the mirror is paused", "run `spegel-gossip resume`")
             return {"node": self._config.node_name, "findings": [finding_shape(paused)]}

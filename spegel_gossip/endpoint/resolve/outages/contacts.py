@@ -13,7 +13,7 @@ from spegel_gossip.probes.results import Contact, ProbeResult
 
 
 @dataclass(frozen=True, slots=True)
-class Reachability:
+class ContactHistory:
     """Where a method takes `latest`, that is the result of this node's latest probe of the registry."""
 
     facts: Facts
