@@ -136,7 +136,7 @@ class Ageing:
             if number < 2 * MAX_PULL_RECORDS:
                 self._pull_and_remove(image, content, trio.current_time() - age)
             self._owners["Attempts"].manifest_requested(image.name, new_digest(), NOW_MS - 1000 * age)
-            self._parts.resolver.catalog.confirm(image.name, image.root.digest, NOW_MS + next(_numbers))
+            self._parts.catalog.confirm(image.name, image.root.digest, NOW_MS + next(_numbers))
             await trio.lowlevel.checkpoint()
         self._fill("PullSpace._handled Suspects._senders", new_digest, lambda: None)
         self._fill("StickyPulls._promised_until", new_pinned, new_time)

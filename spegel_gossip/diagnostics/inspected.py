@@ -6,7 +6,10 @@ from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.checks import Readiness
 from spegel_gossip.endpoint.guests import Guests
 from spegel_gossip.endpoint.manifest_downloads import ManifestDownloads
+from spegel_gossip.endpoint.resolve.catalog import Catalog
+from spegel_gossip.endpoint.resolve.report import RegistryReporter
 from spegel_gossip.endpoint.resolve.resolver import Resolver
+from spegel_gossip.endpoint.resolve.upstreams import Upstreams
 from spegel_gossip.endpoint.server import RegistryServer
 from spegel_gossip.interfaces.content import ContentStore
 from spegel_gossip.ledger.pulls import Ledger
@@ -32,6 +35,9 @@ class InspectedParts:
     lookup: Lookup
     registry: RegistryServer
     resolver: Resolver
+    catalog: Catalog
+    upstreams: Upstreams
+    registry_report: RegistryReporter
     guests: Guests
     manifest_downloads: ManifestDownloads
     readiness: Readiness

@@ -5,7 +5,8 @@ from typing import Final
 
 import trio
 
-from spegel_gossip.endpoint.resolve.resolver import Resolver
+from spegel_gossip.endpoint.resolve.requested import RequestedBlobs
+from spegel_gossip.endpoint.resolve.upstreams import Upstreams
 from spegel_gossip.probes.results import NO_RESULT, Contact, ProbeKind, ProbeResult
 from spegel_gossip.probes.sample import SAMPLE_BYTES
 from spegel_gossip.swarm.estimate import PATIENCE
@@ -22,19 +23,19 @@ RESPONSE_ROUND_TRIPS: Final = 4
 """TCP's handshake takes one, that of TLS up to two, and the request one."""
 
 
-async def probe_registry(resolver: Resolver, probe: BlobProbe) -> BlobAccess:
+async def probe_registry(requested: RequestedBlobs, upstreams: Upstreams, probe: BlobProbe) -> BlobAccess:
     """In doubt, trust only a registry that has just resolved the image."""
-    if resolver.blobs.lacks_registry(probe.digest):
-        return BlobAccess(await resolver.blobs.is_served_upstream(probe.digest))
+    if requested.lacks_registry(probe.digest):
+        return BlobAccess(await requested.is_served_upstream(probe.digest))
     if probe.is_timed:
-        return await _time_registry(resolver, probe)
+        return await _time_registry(requested, upstreams, probe)
     progress = [NO_RESULT]
     with trio.move_on_after(PROBE_TIMEOUT):
-        return _access(await resolver.blobs.probe(probe.digest, ProbeKind.BLOB, progress.append))
+        return _access(await requested.probe(probe.digest, ProbeKind.BLOB, progress.append))
     return _access(progress[-1])
 
 
-async def _time_registry(resolver: Resolver, probe: BlobProbe) -> BlobAccess:
+async def _time_registry(requested: RequestedBlobs, upstreams: Upstreams, probe: BlobProbe) -> BlobAccess:
     """Wait for a probe while it makes progress, because a download would have to wait just as long."""
     started_at = trio.current_time()
     contact = Contact.NONE
@@ -49,9 +50,9 @@ async def _time_registry(resolver: Resolver, probe: BlobProbe) -> BlobAccess:
             is_waiting = contact is Contact.CONNECTED
             scope.deadline = started_at + (min(first_response, PATIENCE) if is_waiting else PATIENCE)
 
-    has_connected = resolver.upstreams.distance(probe.pull.upstream.registry) > 0
+    has_connected = upstreams.distance(probe.pull.upstream.registry) > 0
     with trio.move_on_after(HANDSHAKE_TIMEOUT if has_connected else PROBE_TIMEOUT) as scope:
-        return _access(await resolver.blobs.probe(probe.digest, ProbeKind.SAMPLE, on_progress))
+        return _access(await requested.probe(probe.digest, ProbeKind.SAMPLE, on_progress))
     rate = SAMPLE_BYTES / PATIENCE if contact >= Contact.RESPONDED else math.inf
     return BlobAccess(_may_serve(latest), rate)
 

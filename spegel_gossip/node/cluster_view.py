@@ -55,7 +55,7 @@ class Reporter:
             parts.store,
             parts.config.content_filter,
             spares,
-            parts.resolver.catalog.current,
+            parts.catalog.current,
             forecaster.forecast,
             self._idle_manifests,
             parts.repositories.is_offered,
@@ -78,19 +78,19 @@ class Reporter:
     async def status(self) -> bytes:
         parts, now = self._parts, trio.current_time()
         live = {member.name for member in parts.gossip.members() if member.is_live}
-        probe_age = parts.resolver.report.last_probe_age()
+        probe_age = parts.registry_report.last_probe_age()
         report = StatusReport(
             findings=tuple(map(reported_finding, parts.diagnosis.findings())),
             registry_bytes=self.traffic.own.upstream,
             peer_bytes=self.traffic.own.peers,
-            registries_down=tuple(parts.resolver.report.considered_down()),
+            registries_down=tuple(parts.registry_report.considered_down()),
             pulls=warm_progress(self.inventory.spares(), parts.machine.wall_clock()) + self._pulls(),
             traffic=self.traffic.copies(),
             timed_pulls=self._times.report(now),
             witnessed_pulls=self.traffic.orphaned_pulls(live, now),
             probe_age_ms=None if probe_age is None else milliseconds(probe_age),
             early_bytes=0 if self.early_pulls is None else capped(self.early_pulls.recent_bytes()),
-            registries_failing=tuple(parts.resolver.report.failing()),
+            registries_failing=tuple(parts.registry_report.failing()),
         )
         if parts.pull_space is not None:
             keeper = parts.pull_space.keeper
@@ -135,12 +135,12 @@ async def _puller_report(parts: Parts, use: MirrorUse | None) -> bytes:
     if use is None:
         return encode(PullerReport())
     gaps = await use.cover_gaps()
-    for registry in parts.resolver.report.undetectable():
+    for registry in parts.registry_report.undetectable():
         gaps[registry] = [*gaps.get(registry, gaps[DEFAULT_FOLDER]), CoverGap.UNDETECTED]
     codes = {
         without_surrogates(name): tuple({gap.value: None for gap in found}) for name, found in gaps.items()
     }
-    return encode(PullerReport(platform_name(parts.resolver.catalog.platform), codes))
+    return encode(PullerReport(platform_name(parts.catalog.platform), codes))
 
 
 def make_cluster_view(parts: Parts, reporter: Reporter, use: MirrorUse | None) -> ClusterView:

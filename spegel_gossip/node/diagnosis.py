@@ -52,4 +52,4 @@ async def _is_pulled(parts: Parts, image: ImageChanged) -> bool:
     registries = {url.host for url in parts.config.mirror_registries}
     if image.is_spare or (registries and image.name.registry not in registries):
         return False
-    return await parts.resolver.catalog.origin_in_store(image) is Origin.PULLED
+    return await parts.catalog.origin_in_store(image) is Origin.PULLED

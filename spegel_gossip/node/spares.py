@@ -140,15 +140,14 @@ class _Cluster:
         return Reply.ACCEPTED if response.status == Reply.ACCEPTED else Reply.DECLINED
 
     async def is_registry_up(self, name: Reference) -> bool:
-        return await self._parts.resolver.upstreams.is_up(name)
+        return await self._parts.upstreams.is_up(name)
 
     async def adopt_name(self, image: Image) -> None:
-        resolver = self._parts.resolver
         # The store reports one image per tag, and this node may hold another version of the tag.
         for manifest in image.manifests:
-            resolver.scope.add(image.name, manifest.digest)
+            self._parts.catalog.scope.add(image.name, manifest.digest)
         self._parts.repositories.add_spare(image)
-        await resolver.catalog.copy_confirmation(image.name, image.root.digest)
+        await self._parts.catalog.copy_confirmation(image.name, image.root.digest)
 
 
 async def _remove_leftovers(store: ContainerdStore, config: NodeConfig) -> None:

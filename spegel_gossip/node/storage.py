@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.values import Store
-from spegel_gossip.endpoint.resolve.resolver import Resolver
+from spegel_gossip.endpoint.resolve.requested import RequestedBlobs
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.interfaces.content import ContentStore, ContentStoreUnavailableError
 from spegel_gossip.node.machine import Machine
@@ -89,11 +89,11 @@ def make_keeper(
     return DiskKeeper(labels, limits, node=config.node_name, find_holders=repositories.other_holders)
 
 
-async def settle_downloads(store: ContainerdStore, resolver: Resolver, name: Reference) -> None:
+async def settle_downloads(store: ContainerdStore, requested: RequestedBlobs, name: Reference) -> None:
     """Discard any corrupt download that an earlier pull from the repository of `name` has left."""
 
     def is_needed(digest: Digest) -> bool:
-        earlier = resolver.blobs.name_of(digest)
+        earlier = requested.name_of(digest)
         return earlier is not None and (earlier.registry, earlier.repository) == (
             name.registry,
             name.repository,

@@ -26,7 +26,7 @@ class Warming:
         self._latest = LatestImages(
             store=store,
             facts=parts.lookup.facts,
-            platform=str(parts.resolver.catalog.platform),
+            platform=str(parts.catalog.platform),
             is_shared=config.content_filter.allows_image,
             wall_clock=parts.machine.wall_clock,
             rng=parts.machine.rng,

@@ -47,12 +47,10 @@ async def test_an_error_or_a_rate_limit_is_not_serving(hosts, is_serving, is_tim
             await trio.sleep_forever()
         return result
 
-    resolver = SimpleNamespace(
-        blobs=SimpleNamespace(lacks_registry=lambda _: False, probe=probe),
-        upstreams=SimpleNamespace(distance=lambda _: 0.01),
-    )
+    requested = SimpleNamespace(lacks_registry=lambda _: False, probe=probe)
+    upstreams = SimpleNamespace(distance=lambda _: 0.01)
     pull = SimpleNamespace(upstream=Upstream("registry.test", "app"))
 
-    access = await probe_registry(resolver, BlobProbe(pull, Digest.of(b"layer"), is_timed))
+    access = await probe_registry(requested, upstreams, BlobProbe(pull, Digest.of(b"layer"), is_timed))
 
     assert access.is_serving == is_serving
