@@ -197,7 +197,7 @@ class TestFilters:
         assert fetcher.asked == []
 
     async def test_a_blob_that_the_store_has_not_listed_yet_is_filtered_too(
-        self, reach, client: HttpClient, store: MemoryStore, monkeypatch
+        self, allowed, client: HttpClient, store: MemoryStore, monkeypatch
     ) -> None:
         store.add_blob(b"nobody has this")
         monkeypatch.setattr(store, "blobs", dict)
@@ -205,12 +205,12 @@ class TestFilters:
         assert (await client.ask(f"/v2/library/nginx/blobs/{DIGEST}?ns=docker.io")).status == 404
 
     async def test_only_the_content_of_unfiltered_images_is_served(
-        self, reach, client: HttpClient, store: MemoryStore
+        self, allowed, client: HttpClient, store: MemoryStore
     ) -> None:
         store.add_blob(b"nobody has this")
 
         assert (await client.ask(f"/v2/library/nginx/blobs/{DIGEST}?ns=docker.io")).status == 404
-        reach.add([DIGEST])
+        allowed.add([DIGEST])
         assert (await client.ask(f"/v2/library/nginx/blobs/{DIGEST}?ns=docker.io")).status == 200
 
 

@@ -1,6 +1,6 @@
 import pytest
 
-from spegel_gossip.oci import reach as module
+from spegel_gossip.oci import allowed_blobs as module
 from spegel_gossip.oci.allowed_blobs import AllowedBlobs
 from spegel_gossip.oci.digest import Digest
 
