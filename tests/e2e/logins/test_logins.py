@@ -38,7 +38,9 @@ def test_only_a_secret_that_has_had_an_image_gets_it_in_an_outage(lab, tokens):
 
     # An image's cover is unknown until its survey, and surveys take the newest image first.
     wait_until(lambda: risks() == ("no known login", "single copy"), what="the older image's survey")
-    assert "no outage cover: pull the image with the pod's secret" in b.cli("explain", before)
+    assert "no outage cover: while the registry is up, run `kubectl spegel-gossip cover -A`" in b.cli(
+        "explain", before
+    )
     lab.registry.stop()
 
     c.start(POLICY, seeds=[a.address])

@@ -50,7 +50,7 @@ def test_in_an_outage_no_secret_gets_a_private_image_and_any_gets_a_public_one(b
     decision = bench.puller.admin("/explain", image=names[0])["tag"]["decision"]
     assert "the policy `public`" in decision["why"]
     assert r"'^registry\.lab/=login'" in decision["remedy"]
-    assert names[0] in bench.findings(bench.holder)
+    assert names[0] in bench.holder.cli("images", "--uncovered")
 
 
 @pytest.mark.matrix
