@@ -29,7 +29,7 @@ _FALSE = frozenset({"false", "0", "no", "off"})
 _TOML_TYPES: dict[type, str] = {bool: "a boolean", list: "an array", dict: "a table"}
 
 
-Raw = str | bool | Sequence[str]
+type Raw = str | bool | Sequence[str]
 
 
 @dataclass(frozen=True, slots=True)

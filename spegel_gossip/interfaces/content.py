@@ -170,7 +170,7 @@ class AvailabilityChanged:
     availability: Availability
 
 
-ContentEvent = (
+type ContentEvent = (
     BlobAdded
     | BlobRemoved
     | TagChanged

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from urllib.parse import urlsplit
 from urllib.request import getproxies
 
-_Address = ipaddress.IPv4Address | ipaddress.IPv6Address
+type _Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 _SEPARATORS = re.compile(r"[\s,]+")
 
 

@@ -5,8 +5,8 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from pathlib import Path
 from typing import NamedTuple
 
-IpAddress = IPv4Address | IPv6Address
-IpNetwork = IPv4Network | IPv6Network
+type IpAddress = IPv4Address | IPv6Address
+type IpNetwork = IPv4Network | IPv6Network
 
 
 class KernelRoute(NamedTuple):

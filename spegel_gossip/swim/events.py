@@ -93,7 +93,7 @@ class ClockDiffers:
     """Seconds by which the member's clock is ahead of the local clock. Negative if it is behind."""
 
 
-MembershipEvent = (
+type MembershipEvent = (
     MemberJoined
     | MemberUpdated
     | MemberSuspected

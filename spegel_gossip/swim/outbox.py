@@ -46,7 +46,7 @@ class TcpPing:
     seq: int
 
 
-Stream = PushPull | TcpPing
+type Stream = PushPull | TcpPing
 
 
 @dataclass(slots=True)

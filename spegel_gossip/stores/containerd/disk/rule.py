@@ -91,7 +91,7 @@ class StoredCopy:
     inodes: Mapping[Digest, int] = field(default_factory=dict)
 
 
-Holding = KeptLayer | StoredCopy
+type Holding = KeptLayer | StoredCopy
 type _Costs = dict[tuple[Limit, Digest, str], int]
 """The bytes or inodes that each blob or snapshot takes from a limit. Shared content counts once."""
 
