@@ -14,7 +14,9 @@ def make_private_images(parts: Parts, tasks: Supervisor) -> PrivateImages | None
     copies = PrefetchedImages(copier, parts.pull_space, state_dir=parts.config.state_dir)
     tasks.subscribe("prefetched-images", copies.on_content)
     private = PrivateImages(
-        puller=DiagnosingPuller(copier.keeper.store.puller, parts.upstreams.send_probe),
+        puller=DiagnosingPuller(
+            copier.keeper.store.puller, parts.upstreams.send_probe, parts.upstreams.probes.logins
+        ),
         copies=copies,
         platform=copier.platform,
         wall_clock=copier.wall_clock,
