@@ -24,10 +24,15 @@ def test_a_pod_is_a_guest_and_no_client_gets_names_from_the_status_port(cluster,
     repository = reference.removeprefix(f"{HOST}/").removesuffix(":v1")
     layer = f"blobs/{image.blobs[-1].digest}?ns={HOST}"
     public = "127.0.0.1", str(MIRROR_PORT), f"/v2/{repository}/{layer}"
-    pod = ClientPod(cluster, "tenant", has_host_network=True)
+    pod = ClientPod(cluster, "guest", has_host_network=True)
     as_nobody = ("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups")
 
-    wait_until(lambda: json.loads(pod.run(FETCH, *public))[0] == 200, what="a guest to get a public layer")
+    def gets_layer():
+        # Probes lack the registry's CA, so only the image is known to be public, and not its repository.
+        pod.run(FETCH, *public[:2], f"/v2/{repository}/manifests/{image.root.digest}?ns={HOST}")
+        return json.loads(pod.run(FETCH, *public))[0] == 200
+
+    wait_until(gets_layer, what="a guest to get a public layer")
     status, body = json.loads(pod.run(FETCH, "127.0.0.1", str(MIRROR_PORT), f"/v2/unknown/app/{layer}"))
     assert (status, "gets only public images" in body) == (404, True)
     status, body = json.loads(node.machine.run(*as_nobody, BASE_PYTHON, "-c", FETCH, *public))
@@ -38,4 +43,4 @@ def test_a_pod_is_a_guest_and_no_client_gets_names_from_the_status_port(cluster,
         assert json.loads(node.machine.run(BASE_PYTHON, "-c", FETCH, *page))[0] == 403
     assert json.loads(pod.run(FETCH, holder.address, str(STATUS_PORT), "/metrics"))[0] == 200
     assert {one["level"] for one in release.status(node)["findings"] if one["check"] == "access"} <= {"ok"}
-    cluster.kubectl("delete", "namespace", "tenant")
+    cluster.kubectl("delete", "namespace", "guest")

@@ -53,7 +53,8 @@ def test_doctor_checks_every_node(cluster, release):
 
 def test_port_forwarding_gives_the_metrics_but_not_the_status_page(cluster, release, request):
     log = cluster.directory / "port-forward.log"
-    forward = Process(cluster.shell_argv(f"exec {command('docs/monitoring.md', 'port-forward')}"), log=log)
+    forwarding = f"exec kubectl --namespace spegel-gossip port-forward daemonset/spegel-gossip {STATUS_PORT}"
+    forward = Process(cluster.shell_argv(forwarding), log=log)
     request.addfinalizer(forward.stop)
     wait_until(lambda: "Forwarding from" in log.read_text(), what="kubectl to listen", logs=[log])
 

@@ -12,6 +12,7 @@ from kube.release import CHART, IMAGE, NAME, NAMESPACE, Release
 from kubelab.archives import program_image, read_archive, with_note
 from kubelab.programs import program
 from lab.built import image_archive
+from lab.containerd import NEWEST, has_destination_policy
 from lab.images import MIB
 from lab.node import MIRROR_PORT
 from lab.process import CommandError, wait_until
@@ -29,6 +30,8 @@ def pull_new_image(cluster, *nodes):
 
 
 def assert_mistakes_show_their_cause(cluster, node):
+    """A destination policy forbids redirects to the lab's private addresses, so the log has the cause."""
+    may_hide = not cluster.runtime.is_embedded and has_destination_policy(NEWEST)
     cluster.registry.start(is_private=True)
     for name, cause in {
         "team/app": "pull access denied",
@@ -36,10 +39,13 @@ def assert_mistakes_show_their_cause(cluster, node):
         "mistyped.invalid/app": "lookup mistyped.invalid",
         f"{HOST}:1/app": "connection refused",
     }.items():
-        with pytest.raises(CommandError, match=cause) as failure:
+        with pytest.raises(CommandError) as failure:
             node.pull(name)
-        for trace in ("registry-error", f":{MIRROR_PORT}"):
-            assert trace not in str(failure.value)
+        error = str(failure.value)
+        if may_hide and "see containerd's log" in error:
+            error = (node.machine.directory / "containerd.log").read_text()
+        assert cause in error
+        assert may_hide or not [trace for trace in ("registry-error", f":{MIRROR_PORT}") if trace in error]
     cluster.registry.start()
 
 
