@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 import trio
 
+from lab.containerd import has_destination_policy
 from simulation.registry import diff_id_of, digest_of
-from simulation.scenario import WITH_DESTINATION_POLICY
 from spegel_gossip.stores.containerd.config import CONTENT_PLUGIN
 
 NAMESPACE = "k8s.io"
@@ -51,7 +51,7 @@ class Containerd:
     def __init__(self, version, catalog, wall_clock, root=None, *, discards_layers=False):
         self.version, self.catalog, self.wall_clock = version, catalog, wall_clock
         self.release = release_of(version)
-        self.has_destination_policy = version == WITH_DESTINATION_POLICY
+        self.has_destination_policy = has_destination_policy(version)
         self.discards_layers = discards_layers
         self.directory = root and f"{root}/{CONTENT_PLUGIN}"
         self.snapshot_directory = root and f"{root}/io.containerd.snapshotter.v1.overlayfs"
