@@ -179,6 +179,8 @@ def test_the_commands_keep_a_running_mirrors_entry_and_replace_a_dead_ones(lab):
 
     node.cli("hosts", "write", hosts_dir)
     assert "has no TLS" in str(node.admin("/findings"))
+    assert not is_shared(lab), "an entry without the key gets no private image"
+    lab.registry.start()
     assert is_shared(lab)
 
 
