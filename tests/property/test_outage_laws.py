@@ -273,6 +273,14 @@ pulls = st.builds(
 @given(st.lists(pulls, max_size=12), st.booleans(), st.booleans())
 @example([Pull(Registry.HEALTHY, Path.BLOCKED, has_login=False)] * 4, False, False)
 @example([Pull(Registry.HEALTHY), Pull(Registry.LIMITS_STRANGERS, Path.TWO_ERRORS)], True, False)
+@example(
+    [
+        *[Pull(Registry.HEALTHY, has_login=False, after=1)] * 2,
+        Pull(Registry.SLOW, Path.TWO_ERRORS, False, 10),
+    ],
+    False,
+    False,
+)
 def test_the_cluster_never_resolves_a_name_that_the_registry_could(sequence, is_public, has_cri):
     history, _ = run(sequence, is_public=is_public, has_cri=has_cri)
 

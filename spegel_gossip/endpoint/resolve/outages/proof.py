@@ -233,11 +233,13 @@ class OutageProver:
             return opinion
         if not self._probes.registry(name.registry).evidence.may_probes_prove(trio.current_time()):
             return Opinion.UNSURE
-        await self._probes.repeat(name, _kind_of(run), failure)
-        return Opinion.UNSURE if run.is_broken else Opinion.like(failure)
+        repeated = await self._probes.repeat(name, _kind_of(run), failure)
+        if run.is_broken:
+            return Opinion.UNSURE
+        return Opinion.of_late_test(failure) if repeated.is_pending else Opinion.like(failure)
 
 
-async def hedge(request: Callable[[], Awaitable[None]], count: int, spacing: float) -> None:
+async def hedge(request: Callable[[], Awaitable[object]], count: int, spacing: float) -> None:
     """Send requests in turn, but wait at most `spacing` seconds before starting the next request."""
 
     async def send(done: trio.Event) -> None:

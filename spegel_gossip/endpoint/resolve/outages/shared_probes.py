@@ -230,7 +230,7 @@ class ProbeRunner:
             return False
         return now - run.started_at < SHARE_WITHIN
 
-    async def repeat(self, name: Reference, kind: ProbeKind, failure: ProbeResult) -> None:
+    async def repeat(self, name: Reference, kind: ProbeKind, failure: ProbeResult) -> ProbeResult:
         """Repeat a probe at the host that has failed. Waiting `TEST_TIMEOUT` at one step is a failure."""
         async with self._repetitions:
             now = trio.current_time()
@@ -243,6 +243,7 @@ class ProbeRunner:
 
                 self._advance(run, await self._send_run(run, on_progress))
         self._record(run)
+        return run.result
 
     async def send(
         self,
