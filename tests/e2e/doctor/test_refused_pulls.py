@@ -32,6 +32,11 @@ def front(shared_lab):
         yield front
 
 
+def redirected(*values):
+    """A guest cannot repeat a private image's download, so only a redirect shows the registry's error."""
+    return pytest.param(*values, marks=pytest.mark.redirected)
+
+
 def why(node, reference, error):
     report = json.loads(node.doctor(reference, "--json")[1])
     findings = [one for one in report["findings"] if one["check"] == "image"]
@@ -52,11 +57,11 @@ def why(node, reference, error):
         ("blocked", "name", "public", VULNERABLE, "vulnerability scan"),
         ("blocked", "name", "private", "412 Precondition Failed", "vulnerability scan"),
         ("blocked", "platform", "public", VULNERABLE, "vulnerability scan"),
-        ("blocked", "platform", "private", VULNERABLE, "vulnerability scan"),
+        redirected("blocked", "platform", "private", VULNERABLE, "vulnerability scan"),
         ("forbidden", "name", "private", "403 Forbidden", "policy"),
-        ("forbidden", "platform", "private", VULNERABLE, "vulnerability scan"),
+        redirected("forbidden", "platform", "private", VULNERABLE, "vulnerability scan"),
         ("not cached", "name", "public", NOT_CACHED, "proxy cache"),
-        ("not cached", "platform", "private", "not found", "proxy cache"),
+        redirected("not cached", "platform", "private", "not found", "proxy cache"),
         ("no database", "name", "private", NO_DATABASE, "database"),
         ("no project", "name", "private", "project hub not found", "the image name"),
     ],

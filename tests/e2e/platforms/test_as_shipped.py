@@ -132,7 +132,8 @@ def test_containerd_is_upgraded_to_one_that_splits_the_list(lab, boot, shipped, 
     name, image = f"{HOST}/team/app", push(lab, 11)
     if is_running:
         lab.start_nodes(nodes=nodes)
-    assert "unknown authority" in pull(nodes[0], name).error
+    assert pull(nodes[0], name).error
+    assert "unknown authority" in nodes[0].containerd.log.read_text()
 
     for node in nodes:
         os.utime(node.path(f"{DOCKER_CERTS}/{HOST}"), (0, 0))  # The mirror would wait for a new folder.
