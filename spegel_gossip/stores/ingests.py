@@ -58,7 +58,7 @@ class Ingests:
     ) -> None:
         """Track the downloads whose name (ingest ref) starts with `prefix`: `<namespace>/` for containerd.
 
-        `on_commit` is called with the digest when a finished download has been moved to `blobs/`.
+        `on_commit` is called with the digest when a download may have produced a new blob.
         """
         self._prefix = prefix
         self._inventory = inventory
@@ -71,7 +71,7 @@ class Ingests:
         self._ignored: dict[str, None] = {}
         """The ids of downloads that belong to another containerd namespace, or whose digest is unknown."""
 
-        self._committing: dict[Digest, int] = {}
+        self._committing: dict[Digest, PartialStatus] = {}
 
     def find(self, digest: Digest) -> IngestDirectory | None:
         """Return the download of `digest` with the most bytes written, or None if none has a data file."""
@@ -160,10 +160,14 @@ class Ingests:
         size = root.blob_size(ingest.digest)
         if ingest.has_data and self._observer is not None:
             self._observer.on_data_removed(ingest, is_committed=size is not None)
-        if size is not None and ingest.digest not in self._inventory.blobs:
-            self._committing[ingest.digest] = size
-            self._on_commit(ingest.digest)
+        if size is not None:
+            self._begin_commit(ingest.digest, PartialStatus(size, size))
         self._publish(ingest.digest)
+
+    def _begin_commit(self, digest: Digest, status: PartialStatus) -> None:
+        if digest not in self._inventory.blobs:
+            self._committing[digest] = status
+            self._on_commit(digest)
 
     def finish_commit(self, digest: Digest) -> None:
         """Stop reporting a finished download, once the store lists its blob or gives up waiting for it."""
@@ -207,17 +211,23 @@ class Ingests:
         return None
 
     def replace_all(self, records: list[IngestRecord]) -> None:
-        """Replace the tracked downloads with those from containerd's API. Used if the disk is unreadable."""
+        """Replace the tracked downloads with those from containerd's API. Used if the disk is unreadable.
+
+        The API does not say how a download ended, so each one that is gone may have been committed.
+        """
         found = {
             record.ref: IngestDirectory(record.ref, digest, record.total, record.offset, has_data=True)
             for record in records
             if (digest := digest_of_ref(record.ref)) is not None
         }
-        changed = [ingest.digest for ingest in (*self._ingests.values(), *found.values())]
-        self._ingests, self._by_digest = found, {}
+        earlier, self._ingests, self._by_digest = self._by_digest, found, {}
         for ingest in found.values():
             self._by_digest.setdefault(ingest.digest, {})[ingest.id] = ingest
-        for digest in dict.fromkeys(changed):
+        for digest in earlier | self._by_digest:
+            if digest in self._by_digest:
+                self._committing.pop(digest, None)
+            elif (status := self._inventory.partials.get(digest)) is not None:
+                self._begin_commit(digest, status)
             self._publish(digest)
 
     def clear(self) -> None:
@@ -238,7 +248,7 @@ class Ingests:
         committing = self._committing.get(digest)
         ingest = self.find(digest)
         if committing is not None:
-            self._inventory.set_partial(digest, PartialStatus(committing, committing))
+            self._inventory.set_partial(digest, committing)
         elif ingest is not None:
             self._inventory.set_partial(digest, PartialStatus(ingest.offset, ingest.total))
         else:

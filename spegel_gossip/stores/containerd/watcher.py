@@ -244,9 +244,9 @@ class ContainerdWatcher:
             self._inventory.set_availability(Availability(is_connected=False, is_readable=True))
         await self._reconcile()
         ping_at = trio.current_time() + self._config.ping_interval
+        poll_at = trio.current_time() + INGEST_POLL_INTERVAL
         while True:
-            poll_at = math.inf if self.disk.root else trio.current_time() + INGEST_POLL_INTERVAL
-            await self.queue.wait(min(ping_at, poll_at))
+            await self.queue.wait(ping_at if self.disk.root else min(ping_at, poll_at))
             if self.queue.is_reconcile_due():
                 await self._reconcile()
             due = self.queue.take()
@@ -259,6 +259,7 @@ class ContainerdWatcher:
                     await self.refresh_image(name)
             if self.disk.root is None and trio.current_time() >= poll_at:
                 self.ingests.replace_all(await self.link.call(ContainerdService.ingests))
+                poll_at = trio.current_time() + INGEST_POLL_INTERVAL
             if trio.current_time() >= ping_at:
                 await self.link.call(ContainerdService.version)
                 ping_at = trio.current_time() + self._config.ping_interval

@@ -1,6 +1,7 @@
 import os
 import shutil
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -9,6 +10,7 @@ import trio
 from integration.stores.conformance import Witness
 from integration.stores.fake_containerd import FakeContainerd
 from spegel_gossip.interfaces.content import (
+    BlobAdded,
     ContentNotFoundError,
     PartialChanged,
     PartialRemoved,
@@ -147,6 +149,28 @@ async def test_an_unconfirmed_commit_eventually_stops_being_partial(
     await partial.aclose()
     await shelf.until_status(None)
     assert DIGEST not in shelf.store.blobs()
+
+
+@pytest.mark.parametrize("is_committed", [True, False], ids=["committed", "aborted"])
+async def test_without_the_disk_a_download_ends_only_after_its_blob_has_been_looked_up(
+    shelf, monkeypatch, is_committed
+):
+    monkeypatch.setattr(watcher, "INGEST_POLL_INTERVAL", 0.02)
+    monkeypatch.setattr(watcher, "BLOB_RETRIES", 3)
+    shelf.containerd.exported_root = "/not/mounted"
+    shelf.store = ContainerdStore(replace(shelf.containerd.config(), root=Path("/not/mounted")))
+    shelf.containerd.add_ingest(DIGEST, DATA[:5], total=len(DATA))
+    shelf.containerd.start()
+    await shelf.follow("")
+    await shelf.until_status(PartialStatus(5, len(DATA)))
+
+    if is_committed:
+        shelf.containerd.add_blob(DATA)
+    shelf.containerd.remove_ingest(DIGEST)
+
+    await shelf.until_status(None)
+    ends = [type(event) for event in shelf.witness.events if isinstance(event, BlobAdded | PartialRemoved)]
+    assert ends == ([BlobAdded, PartialRemoved] if is_committed else [PartialRemoved])
 
 
 async def test_an_ingest_can_be_opened_before_its_event(shelf: Shelf) -> None:
