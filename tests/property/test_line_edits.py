@@ -82,6 +82,15 @@ def test_a_script_has_the_same_result_as_with_no_mirror(command, tmp_path):
         assert_as_with_no_mirror(alone, beside, needs_repair=command in EDITS_THAT_NEED_A_REPAIR)
 
 
+def test_no_markers_hash_matches_a_pattern_for_the_key_ca():
+    for port in range(21500, 21700):
+        wanted = WantedMirror(mirror=f"http://127.0.0.1:{port}")
+        content = add_mirror(b"skip_verify = true\n", wanted, {}, is_new_folder=False)
+
+        assert b"ca" not in content
+        assert remove_mirror(content, wanted.mirror)[0] == b"skip_verify = true\n"
+
+
 WORDS = ["ca", "capabilities", "pull", "resolve", "https", r"\[host", "v2", "test", "skip_verify", "^server"]
 WORDS += ["cert", "key", "client", "header", "5000", "cache", "^ +[a-z]", "^$", "false", "true"]
 LINES = [
