@@ -6,6 +6,7 @@ import json
 import math
 import os
 import re
+import signal
 import tarfile
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
@@ -114,8 +115,8 @@ def start_without_snapshots(node, seed, *flags):
 class Disk:
     """The device below a node's file system."""
 
-    def __init__(self, image, descriptor):
-        self._image, self._descriptor = image, descriptor
+    def __init__(self, image, descriptor, server):
+        self._image, self._descriptor, self._server = image, descriptor, server
         self.fault = image.with_suffix(".fault")
         """The next write that contains this file's bytes fails, and deletes it."""
 
@@ -125,7 +126,11 @@ class Disk:
     def cut_power(self):
         """Return a copy of the disk, which lacks what is only in the page cache."""
         crashed = self._image.with_suffix(".crashed")
-        run("cp", f"/proc/{os.getpid()}/fd/{self._descriptor}", str(crashed))
+        self._server.signal(signal.SIGSTOP)  # Writes during the copy would tear containerd's database.
+        try:
+            run("cp", f"/proc/{os.getpid()}/fd/{self._descriptor}", str(crashed))
+        finally:
+            self._server.signal(signal.SIGCONT)
         return crashed
 
 
@@ -136,10 +141,10 @@ def own_disk(node, directory, file_system="ext4"):
     run(*MKFS[file_system], str(image))
     with (
         image.open("rb") as file,
-        pacing.slow_device(image, math.inf) as device,
+        pacing.slow_device(image, math.inf) as (device, server),
         mounted(node, node.containerd.root, device),
     ):
-        yield Disk(image, file.fileno())
+        yield Disk(image, file.fileno(), server)
 
 
 class Neighbour:

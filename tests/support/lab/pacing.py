@@ -52,10 +52,11 @@ class PacedDecompressor:
 
 
 @contextmanager
-def slow_device(image: Path, bytes_a_second: float) -> Iterator[str]:
-    """Return a block device that writes to `image` at a fixed rate. `paced/disk.py` has its other controls.
+def slow_device(image: Path, bytes_a_second: float) -> Iterator[tuple[str, Process]]:
+    """Return a block device that writes to `image` at a fixed rate, and the process that does the writes.
 
     The device is a loop over a FUSE file, because cgroup v1 does not limit the kernel's writeback.
+    `paced/disk.py` has its other controls.
     """
     with ExitStack() as stack:
         argv = (*_PYTHON, str(_PROGRAMS / "disk.py"), str(bytes_a_second), str(image))
@@ -71,7 +72,7 @@ def slow_device(image: Path, bytes_a_second: float) -> Iterator[str]:
         # Without direct I/O, the loop device would send each page as a request of its own.
         device = run("losetup", "--find", "--show", "--direct-io=on", str(image)).strip()
         stack.callback(run, "losetup", "--detach", device)
-        yield device
+        yield device, server
 
 
 @contextmanager
@@ -80,7 +81,7 @@ def slow_disk(point: Path, bytes_a_second: float) -> Iterator[None]:
     image = point.with_suffix(".ext4")
     point.mkdir()
     run("mkfs.ext4", "-q", "-b", "4096", str(image), _DISK_SIZE)
-    with slow_device(image, bytes_a_second) as device, ExitStack() as stack:
+    with slow_device(image, bytes_a_second) as (device, _), ExitStack() as stack:
         run("mount", "-o", "noinit_itable", device, str(point))
         stack.callback(run, "umount", "--lazy", str(point))
         yield
