@@ -213,7 +213,7 @@ class Ingests:
     def replace_all(self, records: list[IngestRecord]) -> None:
         """Replace the tracked downloads with those from containerd's API. Used if the disk is unreadable.
 
-        The API does not say how a download ended, so each one that is gone may have been committed.
+        The API does not say how a download ended, so any download that is gone may have been committed.
         """
         found = {
             record.ref: IngestDirectory(record.ref, digest, record.total, record.offset, has_data=True)
