@@ -6,19 +6,23 @@ import tomllib
 from itertools import batched
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from lab.line_edits import EDITS, EDITS_THAT_NEED_A_REPAIR, edit
-from spegel_gossip.pullpath.hosts.certificate import new_identity
+from spegel_gossip.net.self_signed import SelfSigned
 from spegel_gossip.pullpath.hosts.document import (
     WantedMirror,
     add_mirror,
+    as_created_folder,
     certificate_in,
+    distrust_mirror,
+    is_created_by_mirror,
     remove_mirror,
 )
-from spegel_gossip.swim.address import Address
 
 MIRROR = "http://127.0.0.1:21500"
-IDENTITY = new_identity(Address("127.0.0.1", 21500))
+# Unlike the mirror's own key, an Ed25519 key gives the same certificate in every run.
+IDENTITY = SelfSigned(Ed25519PrivateKey.from_private_bytes(bytes(32)), "mirror", addresses=["127.0.0.1"])
 PEM = IDENTITY.certificate + IDENTITY.key
 
 CACHE = '[host."https://cache.test/v2"]\n  capabilities = ["pull", "resolve"]\n'
@@ -84,11 +88,13 @@ def test_a_script_has_the_same_result_as_with_no_mirror(command, tmp_path):
 
 def test_no_markers_hash_matches_a_pattern_for_the_key_ca():
     for port in range(21500, 21700):
-        wanted = WantedMirror(mirror=f"http://127.0.0.1:{port}")
+        wanted = WantedMirror(mirror=f"http://127.0.0.1:{port}", certificate=PEM)
         content = add_mirror(b"skip_verify = true\n", wanted, {}, is_new_folder=False)
+        alias = as_created_folder(f'server = "https://r.test:{port}"\n')
 
-        assert b"ca" not in content
-        assert remove_mirror(content, wanted.mirror)[0] == b"skip_verify = true\n"
+        assert b"ca" not in content + distrust_mirror(content) + alias
+        assert remove_mirror(distrust_mirror(content), wanted.mirror)[0] == b"skip_verify = true\n"
+        assert is_created_by_mirror(alias)
 
 
 WORDS = ["ca", "capabilities", "pull", "resolve", "https", r"\[host", "v2", "test", "skip_verify", "^server"]
