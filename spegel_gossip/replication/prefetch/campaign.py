@@ -42,7 +42,7 @@ POLL_INTERVAL: Final = 0.5
 """Minimum seconds between two requests for a node's pull progress."""
 
 POLLS_PER_SECOND: Final = 64
-"""Maximum rate of progress requests for one prefetch, summed over all its nodes."""
+"""Maximum rate of repeated progress requests for one prefetch, summed over the nodes that are pulling."""
 
 UNREACHABLE_TIMEOUT: Final = 20.0
 """Seconds without a response before a node counts as unreachable."""
@@ -152,6 +152,7 @@ class Campaigns:
             campaign.request = CopyRequest(request.id, request.name, str(root), request.is_forced)
 
     async def _poll_until_done(self, campaign: Campaign, name: str) -> None:
+        interval = max(POLL_INTERVAL, min(campaign.at_once, len(campaign.nodes)) / POLLS_PER_SECOND)
         responded_at = trio.current_time()
         while True:
             status, now = await self._poll(campaign, name), trio.current_time()
@@ -159,7 +160,7 @@ class Campaigns:
                 responded_at, campaign.nodes[name] = now, status
                 if status.has_ended:
                     return
-            await trio.sleep(max(POLL_INTERVAL, len(campaign.nodes) / POLLS_PER_SECOND))
+            await trio.sleep(interval)
 
     async def _poll(self, campaign: Campaign, name: str) -> PullStatus:
         if name == self.own_name:

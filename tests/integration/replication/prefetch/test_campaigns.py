@@ -16,6 +16,7 @@ from spegel_gossip.replication.prefetch.campaign import (
     Campaigns,
     TooManyCampaignsError,
 )
+from spegel_gossip.replication.prefetch.jobs import POLL_TIMEOUT
 from spegel_gossip.replication.prefetch.messages import PullState
 
 APP = Reference.parse("registry.example.com/team/app:v1")
@@ -80,6 +81,19 @@ async def test_concurrent_pulls_are_limited(nodes: Nodes) -> None:
     await until_ended(campaign)
 
     assert {status.state for status in campaign.nodes.values()} == {PullState.DONE}
+
+
+async def test_nodes_that_wait_for_their_turn_do_not_delay_the_polls_of_a_pull(
+    nodes: Nodes, autojump_clock: trio.testing.MockClock
+) -> None:
+    node = await nodes.start("a")
+    campaign = begin(nodes.campaigns(node), "a", *(f"n{number}" for number in range(5000)), at_once=1)
+
+    await trio.sleep(POLL_TIMEOUT + 1)
+    node.puller.may_end.set()
+    await trio.sleep(5)
+
+    assert (campaign.nodes["a"].state, node.puller.cancelled) == (PullState.DONE, 0)
 
 
 async def test_a_missing_node_is_reported_as_unreachable_after_a_timeout(
