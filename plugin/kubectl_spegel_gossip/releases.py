@@ -123,6 +123,9 @@ class Release:
             return dict(self.daemonset["spec"]["template"]["spec"])
         return dict(self.mirrors[0].pod["spec"]) | {"affinity": {}}
 
+    def is_called(self, name: str) -> bool:
+        return name in {self.name, str(self)}
+
     def mirror_on(self, node: str) -> Mirror | None:
         return next((mirror for mirror in self.mirrors if mirror.node == node), None)
 
@@ -147,16 +150,33 @@ def find_releases(kubectl: Kubectl, namespace: str | None) -> list[Release]:
     )
 
 
-def _search(kubectl: Kubectl, namespace: str | None) -> list[Release]:
+def find_only_mirror(
+    kubectl: Kubectl, namespace: str | None, *, name: str | None, node: str
+) -> Mirror | None:
+    """Return the node's mirror of the release `name`, or of any. Return None unless there is exactly one.
+
+    Unlike `find_releases`, this does not list the pods of all nodes, which takes seconds in a large cluster.
+    """
     try:
-        return _releases_in(kubectl, namespace)
+        releases = _search(kubectl, namespace, field_selector("spec.nodeName", node))
+    except ForbiddenError:
+        return None
+    mirrors = [
+        one for release in releases if name is None or release.is_called(name) for one in release.mirrors
+    ]
+    return mirrors[0] if len(mirrors) == 1 else None
+
+
+def _search(kubectl: Kubectl, namespace: str | None, *pod_flags: str) -> list[Release]:
+    try:
+        return _releases_in(kubectl, namespace, *pod_flags)
     except ForbiddenError:
         if namespace is not None:
             raise
     found: list[Release] = []
     for likely in dict.fromkeys([kubectl.default_namespace, *USUAL_NAMESPACES]):
         try:
-            found += _releases_in(kubectl, likely)
+            found += _releases_in(kubectl, likely, *pod_flags)
         except ForbiddenError:
             continue
     if not found:
@@ -168,9 +188,9 @@ def _search(kubectl: Kubectl, namespace: str | None) -> list[Release]:
     return found
 
 
-def _releases_in(kubectl: Kubectl, namespace: str | None) -> list[Release]:
+def _releases_in(kubectl: Kubectl, namespace: str | None, *pod_flags: str) -> list[Release]:
     for selector in SELECTORS:
-        pods = kubectl.items("pods", f"--selector={selector}", namespace=namespace)
+        pods = kubectl.items("pods", f"--selector={selector}", *pod_flags, namespace=namespace)
         mirrors = [Mirror(pod) for pod in pods if _runs_mirror(pod["spec"])]
         mirrors.sort(key=lambda mirror: (not mirror.is_ready, mirror.started_at is None, mirror.node))
         # A release has no pods if it selects no node, or if admission rejects them.
@@ -203,7 +223,7 @@ def _release_key(kube_object: Json) -> tuple[str, str]:
 def choose_release(releases: Sequence[Release], *, name: str | None, node: str | None) -> Release:
     """Return the release called `name`, or else the only one, or else the only one with a pod on `node`."""
     if name is not None:
-        matching = [release for release in releases if name in {release.name, str(release)}]
+        matching = [release for release in releases if release.is_called(name)]
     else:
         matching = [release for release in releases if node and release.mirror_on(node)] or list(releases)
     if len(matching) == 1:

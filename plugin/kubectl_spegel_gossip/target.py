@@ -6,7 +6,14 @@ from functools import cached_property
 
 from kubectl_spegel_gossip.kubectl import Kubectl, context_names
 from kubectl_spegel_gossip.output import print_line
-from kubectl_spegel_gossip.releases import Mirror, Release, choose_mirrors, choose_release, find_releases
+from kubectl_spegel_gossip.releases import (
+    Mirror,
+    Release,
+    choose_mirrors,
+    choose_release,
+    find_only_mirror,
+    find_releases,
+)
 
 
 @dataclass(frozen=True)
@@ -37,10 +44,13 @@ class Target:
     def kubectl(self) -> Kubectl:
         return Kubectl.from_kubeconfig(kubeconfig=self.kubeconfig, context=self.context)
 
+    @property
+    def _searched_namespace(self) -> str | None:
+        return self.namespace or (self.release_name or "").rpartition("/")[0] or None
+
     @cached_property
     def releases(self) -> list[Release]:
-        named_namespace = (self.release_name or "").rpartition("/")[0]
-        return find_releases(self.kubectl, self.namespace or named_namespace or None)
+        return find_releases(self.kubectl, self._searched_namespace)
 
     @cached_property
     def release(self) -> Release:
@@ -49,6 +59,17 @@ class Target:
     @cached_property
     def mirrors(self) -> list[Mirror]:
         return choose_mirrors(self.kubectl, self.release, self.node)
+
+    def mirror_on(self, node: str) -> Mirror | None:
+        """Return the node's mirror, even if it is not running."""
+        if only := find_only_mirror(
+            self.kubectl, self._searched_namespace, name=self.release_name, node=node
+        ):
+            return only
+        # If no release serves the node, it does not matter which one is meant.
+        if not any(release.mirror_on(node) for release in self.releases):
+            return None
+        return choose_release(self.releases, name=self.release_name, node=node).mirror_on(node)
 
     def one_mirror(self) -> list[Mirror]:
         """Choose the mirror for a command whose output is about one node, but does not name it."""

@@ -287,19 +287,13 @@ def _accounts(
     """Return the mirror's account of each pull, or as much of it as the user's rights allow."""
     mirror = None
     try:
-        mirror = _mirror_on(target, node)
+        mirror = target.mirror_on(node)
         if mirror is None or mirror.started_at is None:
             return [_without_mirror(target, mirror, pull, findings) for pull in pulls]
         return [_ask(target.kubectl, mirror, pull, findings) for pull in pulls]
     except ForbiddenError:
         started_at = mirror.started_at if mirror else None
         return [MirrorAccount(started_at=started_at, is_forbidden=True, now=time.time())] * len(pulls)
-
-
-def _mirror_on(target: Target, node: str) -> Mirror | None:
-    # If no release serves the node, it does not matter which one is meant.
-    is_served = any(release.mirror_on(node) for release in target.releases)
-    return target.release.mirror_on(node) if is_served else None
 
 
 def _without_mirror(

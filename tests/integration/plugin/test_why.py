@@ -4,8 +4,11 @@ import itertools
 import json
 from contextlib import ExitStack
 
+import pytest
+
 from fakes.kube_objects import EPOCH, event, mirror_pod, node, workload
 from kubectl_spegel_gossip import session, why
+from kubectl_spegel_gossip.kubectl import Kubectl
 from lab.process import wait_until
 
 WHY = ("why", "api", "-n", "shop")
@@ -34,6 +37,34 @@ def test_a_pull_that_ends_while_the_mirror_is_busy_is_not_reported_as_running(cl
         (image,) = json.loads(job.wait().stdout)["images"]
 
     assert (image["state"], image["waited_s"]) == ("pulled", 3)
+
+
+LEAST_RIGHTS = [
+    ["pods", "shop"],
+    ["events", "shop"],
+    ["pods", "spegel-gossip"],
+    ["pods/exec", "spegel-gossip"],
+]
+
+
+@pytest.mark.parametrize("rights", [None, LEAST_RIGHTS], ids=["all rights", "least rights"])
+@pytest.mark.parametrize("flags", [[], ["--release", "spegel-gossip/mirror"]])
+def test_only_the_mirror_of_the_pods_node_is_read(cluster, plugin, monkeypatch, rights, flags):
+    cluster.replace_command("""print('{"findings": []}')""")
+    mirrors = [mirror_pod(f"n{number}") for number in range(1, 4)]
+    cluster.set(pods=[*mirrors, workload("app:v1", state=CREATING)], events=[PULLING], rights=rights)
+    listed, items = [], Kubectl.items
+
+    def record(kubectl, kind, *flags, **options):
+        found = items(kubectl, kind, *flags, **options)
+        listed.extend(one["spec"]["nodeName"] for one in found if kind == "pods")
+        return found
+
+    monkeypatch.setattr(Kubectl, "items", record)
+
+    (image,) = json.loads(plugin.run(*WHY, *flags, "--json").stdout)["images"]
+
+    assert (image["state"], set(listed)) == ("pulling", {"n1"})
 
 
 # `doctor` records its runs and its end. It then changes the cluster, or is killed.
