@@ -2,8 +2,8 @@ apiVersion: v2
 name: spegel-gossip
 description: A peer-to-peer image mirror on every node, with gossip instead of leader election
 type: application
-version: 0.20.0
-appVersion: 0.20.0
+version: 0.21.0
+appVersion: 0.21.0
 kubeVersion: ">=1.26.0-0"
 home: https://github.com/spegel-gossip/spegel-gossip
 sources: [https://github.com/spegel-gossip/spegel-gossip]

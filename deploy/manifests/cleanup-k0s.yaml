@@ -12,8 +12,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip-cleanup
-    app.kubernetes.io/version: 0.20.0
-    helm.sh/chart: spegel-gossip-0.20.0
+    app.kubernetes.io/version: 0.21.0
+    helm.sh/chart: spegel-gossip-0.21.0
   annotations:
     helm.sh/hook: post-delete
     helm.sh/hook-weight: "-1"
@@ -50,8 +50,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip-cleanup
-    app.kubernetes.io/version: 0.20.0
-    helm.sh/chart: spegel-gossip-0.20.0
+    app.kubernetes.io/version: 0.21.0
+    helm.sh/chart: spegel-gossip-0.21.0
   annotations:
     helm.sh/hook: post-delete
     helm.sh/hook-weight: "-1"
@@ -69,8 +69,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip-cleanup
-    app.kubernetes.io/version: 0.20.0
-    helm.sh/chart: spegel-gossip-0.20.0
+    app.kubernetes.io/version: 0.21.0
+    helm.sh/chart: spegel-gossip-0.21.0
   annotations:
     helm.sh/hook: post-delete
     helm.sh/hook-weight: "-1"
@@ -104,8 +104,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip-cleanup
-    app.kubernetes.io/version: 0.20.0
-    helm.sh/chart: spegel-gossip-0.20.0
+    app.kubernetes.io/version: 0.21.0
+    helm.sh/chart: spegel-gossip-0.21.0
   annotations:
     helm.sh/hook: post-delete
     helm.sh/hook-weight: "-1"
@@ -132,8 +132,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip-cleanup
-    app.kubernetes.io/version: 0.20.0
-    helm.sh/chart: spegel-gossip-0.20.0
+    app.kubernetes.io/version: 0.21.0
+    helm.sh/chart: spegel-gossip-0.21.0
   annotations:
     helm.sh/hook: post-delete
     helm.sh/hook-weight: "0"
@@ -161,8 +161,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip-cleanup
-    app.kubernetes.io/version: 0.20.0
-    helm.sh/chart: spegel-gossip-0.20.0
+    app.kubernetes.io/version: 0.21.0
+    helm.sh/chart: spegel-gossip-0.21.0
   annotations:
     helm.sh/hook: post-delete
     helm.sh/hook-weight: "0"
@@ -185,8 +185,8 @@ spec:
         app.kubernetes.io/instance: spegel-gossip
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: spegel-gossip-cleanup
-        app.kubernetes.io/version: 0.20.0
-        helm.sh/chart: spegel-gossip-0.20.0
+        app.kubernetes.io/version: 0.21.0
+        helm.sh/chart: spegel-gossip-0.21.0
     spec:
       serviceAccountName: "spegel-gossip-cleanup"
       automountServiceAccountToken: true
@@ -195,7 +195,7 @@ spec:
       terminationGracePeriodSeconds: 5
       containers:
         - name: cleanup
-          image: "ghcr.io/spegel-gossip/spegel-gossip:0.20.0"
+          image: "ghcr.io/spegel-gossip/spegel-gossip:0.21.0"
           imagePullPolicy: "IfNotPresent"
           args:
             - cleanup
@@ -220,7 +220,7 @@ spec:
             - name: SPEGEL_GOSSIP_CLEANUP_EVENT_FOR
               value: "spegel-gossip/spegel-gossip-cleanup"
             - name: SPEGEL_GOSSIP_CLEANUP_REMEDY
-              value: "echo '!!map {apiVersion: batch/v1,kind: Job,metadata: {generateName: spegel-gossip-cleanup-},spec: {template: {metadata: {labels: {app.kubernetes.io/component: cleanup,app.kubernetes.io/instance: spegel-gossip,app.kubernetes.io/managed-by: Helm,app.kubernetes.io/name: spegel-gossip-cleanup,app.kubernetes.io/version: !!str 0.20.0,helm.sh/chart: spegel-gossip-0.20.0}},spec: {containers: [{args: [cleanup,node,--remove-content,--containerd-address=/run/k0s/containerd.sock,--hosts-dir=/etc/k0s/containerd.d/certs.d,--registry-listen=127.0.0.1:21500,--state-dir=/var/lib/spegel-gossip],image: ghcr.io/spegel-gossip/spegel-gossip:0.20.0,imagePullPolicy: IfNotPresent,name: cleanup,resources: {limits: {memory: !!str 384Mi},requests: {cpu: !!str 100m,memory: !!str 128Mi}},securityContext: {allowPrivilegeEscalation: false,capabilities: {drop: [ALL]},readOnlyRootFilesystem: true,runAsGroup: 0,runAsUser: 0,seccompProfile: {type: RuntimeDefault}},volumeMounts: [{mountPath: /etc/k0s/containerd.d/certs.d,name: hosts},{mountPath: /run/k0s,name: containerd},{mountPath: /host/etc/k0s,name: containerd-main-config,readOnly: true},{mountPath: /host/etc/k0s/containerd.d,name: containerd-config,readOnly: true},{mountPath: /var/lib/spegel-gossip,name: state}]}],enableServiceLinks: false,nodeName: <node>,restartPolicy: Never,tolerations: [{operator: Exists}],volumes: [{hostPath: {path: /var/lib/spegel-gossip,type: DirectoryOrCreate},name: state},{hostPath: {path: /etc/k0s/containerd.d/certs.d,type: DirectoryOrCreate},name: hosts},{hostPath: {path: /etc/k0s/containerd.d,type: DirectoryOrCreate},name: containerd-config},{hostPath: {path: /etc/k0s,type: DirectoryOrCreate},name: containerd-main-config},{hostPath: {path: /run/k0s,type: DirectoryOrCreate},name: containerd}]}},ttlSecondsAfterFinished: 30}}' | kubectl --namespace=spegel-gossip create -f - -o name | xargs kubectl --namespace=spegel-gossip wait --for=condition=complete --timeout=2m"
+              value: "echo '!!map {apiVersion: batch/v1,kind: Job,metadata: {generateName: spegel-gossip-cleanup-},spec: {template: {metadata: {labels: {app.kubernetes.io/component: cleanup,app.kubernetes.io/instance: spegel-gossip,app.kubernetes.io/managed-by: Helm,app.kubernetes.io/name: spegel-gossip-cleanup,app.kubernetes.io/version: !!str 0.21.0,helm.sh/chart: spegel-gossip-0.21.0}},spec: {containers: [{args: [cleanup,node,--remove-content,--containerd-address=/run/k0s/containerd.sock,--hosts-dir=/etc/k0s/containerd.d/certs.d,--registry-listen=127.0.0.1:21500,--state-dir=/var/lib/spegel-gossip],image: ghcr.io/spegel-gossip/spegel-gossip:0.21.0,imagePullPolicy: IfNotPresent,name: cleanup,resources: {limits: {memory: !!str 384Mi},requests: {cpu: !!str 100m,memory: !!str 128Mi}},securityContext: {allowPrivilegeEscalation: false,capabilities: {drop: [ALL]},readOnlyRootFilesystem: true,runAsGroup: 0,runAsUser: 0,seccompProfile: {type: RuntimeDefault}},volumeMounts: [{mountPath: /etc/k0s/containerd.d/certs.d,name: hosts},{mountPath: /run/k0s,name: containerd},{mountPath: /host/etc/k0s,name: containerd-main-config,readOnly: true},{mountPath: /host/etc/k0s/containerd.d,name: containerd-config,readOnly: true},{mountPath: /var/lib/spegel-gossip,name: state}]}],enableServiceLinks: false,nodeName: <node>,restartPolicy: Never,tolerations: [{operator: Exists}],volumes: [{hostPath: {path: /var/lib/spegel-gossip,type: DirectoryOrCreate},name: state},{hostPath: {path: /etc/k0s/containerd.d/certs.d,type: DirectoryOrCreate},name: hosts},{hostPath: {path: /etc/k0s/containerd.d,type: DirectoryOrCreate},name: containerd-config},{hostPath: {path: /etc/k0s,type: DirectoryOrCreate},name: containerd-main-config},{hostPath: {path: /run/k0s,type: DirectoryOrCreate},name: containerd}]}},ttlSecondsAfterFinished: 30}}' | kubectl --namespace=spegel-gossip create -f - -o name | xargs kubectl --namespace=spegel-gossip wait --for=condition=complete --timeout=2m"
             - name: SPEGEL_GOSSIP_CONTAINERD_ADDRESS
               value: "/run/k0s/containerd.sock"
             - name: ADDRESS
@@ -314,8 +314,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip-cleanup
-    app.kubernetes.io/version: 0.20.0
-    helm.sh/chart: spegel-gossip-0.20.0
+    app.kubernetes.io/version: 0.21.0
+    helm.sh/chart: spegel-gossip-0.21.0
   annotations:
     helm.sh/hook: post-delete
     helm.sh/hook-weight: "-2"
@@ -330,8 +330,8 @@ spec:
         app.kubernetes.io/instance: spegel-gossip
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: spegel-gossip-cleanup
-        app.kubernetes.io/version: 0.20.0
-        helm.sh/chart: spegel-gossip-0.20.0
+        app.kubernetes.io/version: 0.21.0
+        helm.sh/chart: spegel-gossip-0.21.0
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -340,7 +340,7 @@ spec:
       terminationGracePeriodSeconds: 0
       containers:
         - name: pull
-          image: "ghcr.io/spegel-gossip/spegel-gossip:0.20.0"
+          image: "ghcr.io/spegel-gossip/spegel-gossip:0.21.0"
           imagePullPolicy: "IfNotPresent"
           args:
             - --version
@@ -409,8 +409,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip-cleanup
-    app.kubernetes.io/version: 0.20.0
-    helm.sh/chart: spegel-gossip-0.20.0
+    app.kubernetes.io/version: 0.21.0
+    helm.sh/chart: spegel-gossip-0.21.0
   annotations:
     helm.sh/hook: post-delete
     helm.sh/hook-weight: "1"
@@ -428,8 +428,8 @@ spec:
         app.kubernetes.io/instance: spegel-gossip
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: spegel-gossip-cleanup
-        app.kubernetes.io/version: 0.20.0
-        helm.sh/chart: spegel-gossip-0.20.0
+        app.kubernetes.io/version: 0.21.0
+        helm.sh/chart: spegel-gossip-0.21.0
     spec:
       serviceAccountName: "spegel-gossip-cleanup"
       automountServiceAccountToken: true
@@ -439,7 +439,7 @@ spec:
       terminationGracePeriodSeconds: 0
       containers:
         - name: wait
-          image: "ghcr.io/spegel-gossip/spegel-gossip:0.20.0"
+          image: "ghcr.io/spegel-gossip/spegel-gossip:0.21.0"
           imagePullPolicy: "IfNotPresent"
           args:
             - cleanup
@@ -456,7 +456,7 @@ spec:
             - name: SPEGEL_GOSSIP_CLEANUP_EVENT_FOR
               value: "spegel-gossip/spegel-gossip-cleanup"
             - name: SPEGEL_GOSSIP_CLEANUP_REMEDY
-              value: "echo '!!map {apiVersion: batch/v1,kind: Job,metadata: {generateName: spegel-gossip-cleanup-},spec: {template: {metadata: {labels: {app.kubernetes.io/component: cleanup,app.kubernetes.io/instance: spegel-gossip,app.kubernetes.io/managed-by: Helm,app.kubernetes.io/name: spegel-gossip-cleanup,app.kubernetes.io/version: !!str 0.20.0,helm.sh/chart: spegel-gossip-0.20.0}},spec: {containers: [{args: [cleanup,node,--remove-content,--containerd-address=/run/k0s/containerd.sock,--hosts-dir=/etc/k0s/containerd.d/certs.d,--registry-listen=127.0.0.1:21500,--state-dir=/var/lib/spegel-gossip],image: ghcr.io/spegel-gossip/spegel-gossip:0.20.0,imagePullPolicy: IfNotPresent,name: cleanup,resources: {limits: {memory: !!str 384Mi},requests: {cpu: !!str 100m,memory: !!str 128Mi}},securityContext: {allowPrivilegeEscalation: false,capabilities: {drop: [ALL]},readOnlyRootFilesystem: true,runAsGroup: 0,runAsUser: 0,seccompProfile: {type: RuntimeDefault}},volumeMounts: [{mountPath: /etc/k0s/containerd.d/certs.d,name: hosts},{mountPath: /run/k0s,name: containerd},{mountPath: /host/etc/k0s,name: containerd-main-config,readOnly: true},{mountPath: /host/etc/k0s/containerd.d,name: containerd-config,readOnly: true},{mountPath: /var/lib/spegel-gossip,name: state}]}],enableServiceLinks: false,nodeName: <node>,restartPolicy: Never,tolerations: [{operator: Exists}],volumes: [{hostPath: {path: /var/lib/spegel-gossip,type: DirectoryOrCreate},name: state},{hostPath: {path: /etc/k0s/containerd.d/certs.d,type: DirectoryOrCreate},name: hosts},{hostPath: {path: /etc/k0s/containerd.d,type: DirectoryOrCreate},name: containerd-config},{hostPath: {path: /etc/k0s,type: DirectoryOrCreate},name: containerd-main-config},{hostPath: {path: /run/k0s,type: DirectoryOrCreate},name: containerd}]}},ttlSecondsAfterFinished: 30}}' | kubectl --namespace=spegel-gossip create -f - -o name | xargs kubectl --namespace=spegel-gossip wait --for=condition=complete --timeout=2m"
+              value: "echo '!!map {apiVersion: batch/v1,kind: Job,metadata: {generateName: spegel-gossip-cleanup-},spec: {template: {metadata: {labels: {app.kubernetes.io/component: cleanup,app.kubernetes.io/instance: spegel-gossip,app.kubernetes.io/managed-by: Helm,app.kubernetes.io/name: spegel-gossip-cleanup,app.kubernetes.io/version: !!str 0.21.0,helm.sh/chart: spegel-gossip-0.21.0}},spec: {containers: [{args: [cleanup,node,--remove-content,--containerd-address=/run/k0s/containerd.sock,--hosts-dir=/etc/k0s/containerd.d/certs.d,--registry-listen=127.0.0.1:21500,--state-dir=/var/lib/spegel-gossip],image: ghcr.io/spegel-gossip/spegel-gossip:0.21.0,imagePullPolicy: IfNotPresent,name: cleanup,resources: {limits: {memory: !!str 384Mi},requests: {cpu: !!str 100m,memory: !!str 128Mi}},securityContext: {allowPrivilegeEscalation: false,capabilities: {drop: [ALL]},readOnlyRootFilesystem: true,runAsGroup: 0,runAsUser: 0,seccompProfile: {type: RuntimeDefault}},volumeMounts: [{mountPath: /etc/k0s/containerd.d/certs.d,name: hosts},{mountPath: /run/k0s,name: containerd},{mountPath: /host/etc/k0s,name: containerd-main-config,readOnly: true},{mountPath: /host/etc/k0s/containerd.d,name: containerd-config,readOnly: true},{mountPath: /var/lib/spegel-gossip,name: state}]}],enableServiceLinks: false,nodeName: <node>,restartPolicy: Never,tolerations: [{operator: Exists}],volumes: [{hostPath: {path: /var/lib/spegel-gossip,type: DirectoryOrCreate},name: state},{hostPath: {path: /etc/k0s/containerd.d/certs.d,type: DirectoryOrCreate},name: hosts},{hostPath: {path: /etc/k0s/containerd.d,type: DirectoryOrCreate},name: containerd-config},{hostPath: {path: /etc/k0s,type: DirectoryOrCreate},name: containerd-main-config},{hostPath: {path: /run/k0s,type: DirectoryOrCreate},name: containerd}]}},ttlSecondsAfterFinished: 30}}' | kubectl --namespace=spegel-gossip create -f - -o name | xargs kubectl --namespace=spegel-gossip wait --for=condition=complete --timeout=2m"
           resources:
             limits:
               memory: 384Mi

@@ -29,8 +29,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
-    app.kubernetes.io/version: 0.20.0
-    helm.sh/chart: spegel-gossip-0.20.0
+    app.kubernetes.io/version: 0.21.0
+    helm.sh/chart: spegel-gossip-0.21.0
 automountServiceAccountToken: false
 ---
 # Source: spegel-gossip/templates/installed.yaml
@@ -46,8 +46,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
-    app.kubernetes.io/version: 0.20.0
-    helm.sh/chart: spegel-gossip-0.20.0
+    app.kubernetes.io/version: 0.21.0
+    helm.sh/chart: spegel-gossip-0.21.0
 data:
   daemonset: "spegel-gossip/spegel-gossip"
 ---
@@ -63,8 +63,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
-    app.kubernetes.io/version: 0.20.0
-    helm.sh/chart: spegel-gossip-0.20.0
+    app.kubernetes.io/version: 0.21.0
+    helm.sh/chart: spegel-gossip-0.21.0
 spec:
   clusterIP: None
   # A node must find its peers before it is ready.
@@ -91,8 +91,8 @@ metadata:
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
     app.kubernetes.io/part-of: metrics
-    app.kubernetes.io/version: 0.20.0
-    helm.sh/chart: spegel-gossip-0.20.0
+    app.kubernetes.io/version: 0.21.0
+    helm.sh/chart: spegel-gossip-0.21.0
 spec:
   clusterIP: None
   selector:
@@ -115,8 +115,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
-    app.kubernetes.io/version: 0.20.0
-    helm.sh/chart: spegel-gossip-0.20.0
+    app.kubernetes.io/version: 0.21.0
+    helm.sh/chart: spegel-gossip-0.21.0
   annotations:
     spegel-gossip/hosts-history: '{}'
 spec:
@@ -136,8 +136,8 @@ spec:
         app.kubernetes.io/instance: spegel-gossip
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: spegel-gossip
-        app.kubernetes.io/version: 0.20.0
-        helm.sh/chart: spegel-gossip-0.20.0
+        app.kubernetes.io/version: 0.21.0
+        helm.sh/chart: spegel-gossip-0.21.0
       annotations:
         kubectl.kubernetes.io/default-container: mirror
     spec:
@@ -151,7 +151,7 @@ spec:
       terminationGracePeriodSeconds: 40
       initContainers:
         - name: hosts
-          image: "ghcr.io/spegel-gossip/spegel-gossip:0.20.0"
+          image: "ghcr.io/spegel-gossip/spegel-gossip:0.21.0"
           imagePullPolicy: "IfNotPresent"
           terminationMessagePolicy: FallbackToLogsOnError
           # --lenient: one unreadable file must not disable the mirror for other registries.
@@ -199,7 +199,7 @@ spec:
               readOnly: false
       containers:
         - name: mirror
-          image: "ghcr.io/spegel-gossip/spegel-gossip:0.20.0"
+          image: "ghcr.io/spegel-gossip/spegel-gossip:0.21.0"
           imagePullPolicy: "IfNotPresent"
           terminationMessagePolicy: FallbackToLogsOnError
           args:

@@ -29,8 +29,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
-    app.kubernetes.io/version: 0.20.0
-    helm.sh/chart: spegel-gossip-0.20.0
+    app.kubernetes.io/version: 0.21.0
+    helm.sh/chart: spegel-gossip-0.21.0
 spec:
   podSelector:
     matchLabels:
@@ -91,8 +91,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
-    app.kubernetes.io/version: 0.20.0
-    helm.sh/chart: spegel-gossip-0.20.0
+    app.kubernetes.io/version: 0.21.0
+    helm.sh/chart: spegel-gossip-0.21.0
 automountServiceAccountToken: false
 ---
 # Source: spegel-gossip/templates/installed.yaml
@@ -108,8 +108,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
-    app.kubernetes.io/version: 0.20.0
-    helm.sh/chart: spegel-gossip-0.20.0
+    app.kubernetes.io/version: 0.21.0
+    helm.sh/chart: spegel-gossip-0.21.0
 data:
   daemonset: "spegel-gossip/spegel-gossip"
 ---
@@ -125,8 +125,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
-    app.kubernetes.io/version: 0.20.0
-    helm.sh/chart: spegel-gossip-0.20.0
+    app.kubernetes.io/version: 0.21.0
+    helm.sh/chart: spegel-gossip-0.21.0
 spec:
   clusterIP: None
   # A node must find its peers before it is ready.
@@ -153,8 +153,8 @@ metadata:
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
     app.kubernetes.io/part-of: metrics
-    app.kubernetes.io/version: 0.20.0
-    helm.sh/chart: spegel-gossip-0.20.0
+    app.kubernetes.io/version: 0.21.0
+    helm.sh/chart: spegel-gossip-0.21.0
 spec:
   clusterIP: None
   selector:
@@ -177,8 +177,8 @@ metadata:
     app.kubernetes.io/instance: spegel-gossip
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: spegel-gossip
-    app.kubernetes.io/version: 0.20.0
-    helm.sh/chart: spegel-gossip-0.20.0
+    app.kubernetes.io/version: 0.21.0
+    helm.sh/chart: spegel-gossip-0.21.0
   annotations:
     spegel-gossip/hosts-history: '{}'
 spec:
@@ -198,8 +198,8 @@ spec:
         app.kubernetes.io/instance: spegel-gossip
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: spegel-gossip
-        app.kubernetes.io/version: 0.20.0
-        helm.sh/chart: spegel-gossip-0.20.0
+        app.kubernetes.io/version: 0.21.0
+        helm.sh/chart: spegel-gossip-0.21.0
       annotations:
         kubectl.kubernetes.io/default-container: mirror
     spec:
@@ -210,7 +210,7 @@ spec:
       terminationGracePeriodSeconds: 40
       containers:
         - name: mirror
-          image: "ghcr.io/spegel-gossip/spegel-gossip:0.20.0"
+          image: "ghcr.io/spegel-gossip/spegel-gossip:0.21.0"
           imagePullPolicy: "IfNotPresent"
           terminationMessagePolicy: FallbackToLogsOnError
           args:

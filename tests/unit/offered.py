@@ -17,7 +17,7 @@ from spegel_gossip.cli.main import cli
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.setting import KEY
 
-REMOVED = {"json": {"StatusShape": ["zero_copy"]}}
+REMOVED = {}
 """The words that each entry of the last release's record has lost, or None if the whole entry is gone."""
 
 SHAPES = {

@@ -10,11 +10,15 @@ from spegel_gossip.cli.state_files import remove_state_files
 from spegel_gossip.diagnostics.cluster import traffic
 from spegel_gossip.membership.declarations import saved
 from spegel_gossip.membership.gossip import joining
+from spegel_gossip.pullpath.hosts.files import HostsConfig, remove_hosts
+from spegel_gossip.pullpath.hosts.values import ConfigPath
 from spegel_gossip.routing.lookup import facts, holdings, private_blobs
 from spegel_gossip.stores.containerd.copies import pull_journal
+from spegel_gossip.swim.address import Address
 from spegel_gossip.transfer import saved_history
 
-FILES = sorted((Path(__file__).parents[1] / "golden").glob("state-*/*.json"))
+GOLDEN = Path(__file__).parents[1] / "golden"
+FILES = sorted(GOLDEN.glob("state-*/*.json"))
 
 
 def read_members(data):
@@ -39,6 +43,19 @@ def test_a_released_file_loses_nothing_when_it_is_read(file):
     read = READERS[file.name](file.read_bytes())
 
     assert json.loads(msgspec.json.encode(read)) == json.loads(file.read_text())
+
+
+@pytest.mark.parametrize("file", sorted(GOLDEN.glob("state-*/hosts.toml")), ids=lambda file: file.parent.name)
+def test_a_released_entry_leaves_hosts_toml_without_a_trace(file, tmp_path):
+    copy = tmp_path / "registry.test" / "hosts.toml"
+    copy.parent.mkdir()
+    copy.write_bytes(file.read_bytes())
+
+    remove_hosts(HostsConfig(hosts_dir=ConfigPath.parse(str(tmp_path)), mirror=Address("127.0.0.1", 21500)))
+
+    assert copy.read_text() == (
+        'server = "https://registry.test"\n\n[host."https://cache.test"]\ncapabilities = ["pull", "resolve"]\n'
+    )
 
 
 def test_the_uninstall_deletes_each_file(tmp_path):

@@ -2,7 +2,7 @@
 #
 # Exports it from the Git history into .tools/previous, unless it is there. It runs with this checkout's dependencies.
 #   scripts/make previous [image]       `image` also builds its container image
-commit=72d6fb11 # 0.19.0
+commit=c82974ca # 0.20.0
 target="$root/.tools/previous"
 ensure_venv
 if [ "$(cat "$target/.commit" 2>/dev/null)" != $commit ]; then
