@@ -14,8 +14,8 @@ ledger/attempts: Is this a pod's retry, and who resolved its name?
     A pull is one pod's attempt at a name, with its login. It ends when its image is stored, or after two
     hours. The clock is Unix time, as in the store.
 ledger/pulls: Where did an image's bytes and time go?
-    A pull has all requests for its repository while it runs. It ends when its image is stored, or after ten
-    idle minutes on trio's clock.
+    A pull begins with the request for its name, or else for its manifest. It ends when its image is stored,
+    or after ten idle minutes on trio's clock.
 swarm/pulls: Is this download late?
     A pull is a repository's requests since its latest manifest. It ends after a few idle seconds on the
     driver's clock.

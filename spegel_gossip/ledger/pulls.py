@@ -1,9 +1,14 @@
 """Reconstructs image pulls from the runtime's requests and the store's events.
 
-A pull begins with the request that resolves an image name, and ends when the store records the image. The
-requests in between name only a repository, so they count for every running pull from that repository. Once an
-image is stored, its manifests show exactly which downloads were its own. Until then, `image_downloads` has
-those that are certain.
+containerd's requests for manifests and blobs name a repository, but no tag. The ledger therefore follows a
+pull in two ways, until the store records the image:
+
+By name: the pull begins with the request that resolves its name. Later requests count for every running pull
+from that repository, so its digest and its downloads can be a guess.
+
+By root: the pull begins with the request for its first manifest, and has the downloads that its manifests
+list. Its digest is certain, but its tag may be unknown. If containerd resolves the tag without the mirror,
+this is the pull's only record.
 """
 
 from collections import Counter
@@ -33,7 +38,7 @@ from spegel_gossip.ledger.downloads import (
 )
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import Manifest
-from spegel_gossip.oci.reference import Reference
+from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.oci.request import BlobRequest, ManifestRequest
 from spegel_gossip.util.bounded import BoundedTable
 
@@ -75,7 +80,7 @@ class MainSource(StrEnum):
 @dataclass(slots=True, eq=False)
 class PullRecord:
     name: Reference
-    """The image's tag or digest. It has neither if the mirror saw only blob requests, as after a restart."""
+    """The image's tag or digest. It has neither while the mirror has seen only requests for blobs."""
 
     started_at: float
     requested_at: float
@@ -83,6 +88,12 @@ class PullRecord:
 
     root: Digest | None
     """The image's digest. Until the image is stored, it is the first manifest requested after the tag."""
+
+    is_unnamed: bool = False
+    """Whether no request for a name came first. The pull gets its name when the image is stored."""
+
+    is_resumed: bool = False
+    """Whether the pull may continue an earlier attempt, so that `started_at` may be wrong."""
 
     has_root_by_tag: bool = False
     """Whether the client downloaded the root manifest by tag, so that no request names its digest."""
@@ -168,8 +179,7 @@ class PullRecord:
     @property
     def is_timed(self) -> bool:
         """Whether the mirror saw the pull begin, and none of its bytes arrived before that."""
-        is_named = self.name.tag is not None or self.name.digest is not None
-        return is_named and all(download.started_at >= self.started_at for download in self.blobs)
+        return not self.is_resumed and all(download.started_at >= self.started_at for download in self.blobs)
 
     @property
     def senders(self) -> list[str]:
@@ -181,6 +191,9 @@ class PullRecord:
 
     def is_active(self, now: float) -> bool:
         return now - self.active_at <= (STALL_TIMEOUT if self.blobs else RESPONSE_TIMEOUT)
+
+    def is_downloading(self, now: float) -> bool:
+        return self.stored_at is None and bool(self.blobs) and self.is_active(now)
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,6 +235,9 @@ class Ledger:
 
         self.observing_since = self._listed_since = 0.0
         self._pulls: BoundedTable[Reference, PullRecord] = BoundedTable(MAX_PULL_RECORDS)
+        self._by_root: BoundedTable[Reference, PullRecord] = BoundedTable(MAX_PULL_RECORDS)
+        """The unfinished pulls by repository and digest. `_pulls` has the pulls by name."""
+
         self._finished: BoundedTable[tuple[Digest, Reference], PullRecord] = BoundedTable(MAX_PULL_RECORDS)
         """The latest pull that needed a download or used a copy, by the image's digest and name."""
 
@@ -251,31 +267,76 @@ class Ledger:
                 if not is_head:
                     resolved.has_root_by_tag = True
             return
-        candidates = self._open(name, now) or [
-            self._resolve(name if is_manifest else Reference(name.registry, name.repository, None, None), now)
-        ]
-        latest = candidates[-1]
-        others = [
-            pull for pull in candidates[:-1] if pull.is_active(now) or name.digest in self._parts_of(pull)
-        ]
-        if is_manifest and latest.root is None and not latest.has_root_by_tag:
-            self._set_root(latest, name.digest, others)
-        if others:
-            for pull in (*others, latest):
-                pull.has_overlapped = True
+        by_name = self._open(name, now)
+        if name.digest in self._blobs:
+            by_root = []
+        elif is_manifest:
+            by_root = self._with_manifest(name, name.digest, by_name, now)
+        else:
+            by_root = self._with_blob(name, now)
+        if any(pull.is_unnamed for pull in by_root):
+            by_name = [pull for pull in by_name if name.digest in self._parts_of(pull)]
+        elif not (by_name or by_root or is_manifest):
+            by_name = [self._resolve(Reference(name.registry, name.repository, None, None), now)]
+            by_name[0].is_unnamed = by_name[0].is_resumed = True
+        if by_name:
+            by_name = self._assign(by_name, name.digest, now, is_manifest=is_manifest)
         if name.digest in self._blobs:
             return
         is_writing = name.digest in self._partials
         download = self.downloads.requested(name.digest, now, start=start, is_writing=is_writing)
         download.is_manifest = is_manifest
-        running = [
-            pull
-            for pull in candidates
-            if self.is_unfinished(pull) and (pull is latest or pull.is_active(now))
-        ]
-        for pull in running or [latest]:
+        for pull in (*by_name, *by_root):
             if len(pull.downloads) < MAX_PULL_BLOBS:
                 pull.downloads[name.digest] = download
+
+    def _assign(
+        self, candidates: list[PullRecord], digest: Digest, now: float, *, is_manifest: bool
+    ) -> list[PullRecord]:
+        """Return the pulls by name for which a request counts. A first manifest becomes the latest's root."""
+        latest = candidates[-1]
+        others = [pull for pull in candidates[:-1] if pull.is_active(now) or digest in self._parts_of(pull)]
+        if is_manifest and latest.root is None and not latest.has_root_by_tag:
+            self._set_root(latest, digest, others)
+        if others:
+            for pull in (*others, latest):
+                pull.has_overlapped = True
+        running = (pull for pull in candidates if pull is latest or pull.is_active(now))
+        return [pull for pull in running if self.is_unfinished(pull)] or [latest]
+
+    def _with_manifest(
+        self, name: Reference, digest: Digest, by_name: Iterable[PullRecord], now: float
+    ) -> list[PullRecord]:
+        """Return the pulls by root that need a manifest, and begin one if there is none.
+
+        containerd may request the child of an index that the mirror has yet to read. `manifest_read` then
+        deletes the child's record.
+        """
+        needing = [pull for pull in self._rooted_in(name, now) if digest in self._parts_of(pull)]
+        if running := [pull for pull in needing if pull.root != digest or pull.is_downloading(now)]:
+            return running
+        is_unnamed = not any(not pull.is_unnamed and self._may_need_manifests(pull) for pull in by_name)
+        self._by_root[name] = PullRecord(name, now, now, digest, is_unnamed=is_unnamed)
+        return [self._by_root[name]]
+
+    def _with_blob(self, name: Reference, now: float) -> list[PullRecord]:
+        """Return the pulls by root that may need a blob. An idle one counts only if no other does."""
+        pulls = self._rooted_in(name, now)
+        needing = [pull for pull in pulls if name.digest in self._parts_of(pull)]
+        unread = (pull for pull in pulls if any(map(self._is_unread, pull.downloads.values())))
+        if running := [pull for pull in dict.fromkeys((*needing, *unread)) if pull.is_active(now)]:
+            return running
+        if needing:
+            needing[-1].is_resumed = True
+        return needing[-1:]
+
+    def _is_unread(self, download: DownloadRecord) -> bool:
+        is_lost = download.is_stored and download.digest not in self._blobs
+        return download.is_manifest and download.digest not in self._manifests and not is_lost
+
+    def _rooted_in(self, name: Reference, now: float) -> list[PullRecord]:
+        pulls = (pull for pull in self._by_root.values() if _is_same_repository(pull.name, name))
+        return [pull for pull in pulls if now - pull.active_at < PULL_TTL]
 
     def open_relay(self, digest: Digest, start: int, stop: int) -> Relay | None:
         """Record that the mirror begins to send a range of a blob. Return None if the store has the blob."""
@@ -288,7 +349,7 @@ class Ledger:
 
     def _resolve(self, name: Reference, now: float) -> PullRecord:
         pull = self._pulls.get(name)
-        if pull is None or pull.stored_at is not None or not (pull.blobs and pull.is_active(now)):
+        if pull is None or not pull.is_downloading(now):
             pull = PullRecord(name, now, now, name.digest)
         pull.requested_at = now
         self._pulls[name] = pull
@@ -297,6 +358,9 @@ class Ledger:
     def _set_root(self, pull: PullRecord, root: Digest, others: Iterable[PullRecord]) -> None:
         pull.root = root
         pull.is_root_guessed = any(map(self._may_need_manifests, others))
+        rooted = self._by_root.get(pinned(pull.name, root))
+        if rooted is not None and pull.name.tag is not None and not pull.is_root_guessed:
+            rooted.name = pull.name
 
     def _may_need_manifests(self, pull: PullRecord) -> bool:
         """Return False once a pull has gone on to its own blobs, or has failed and lost its manifest."""
@@ -337,9 +401,12 @@ class Ledger:
             case ImageRemoved(name):
                 self._forget_image(name)
                 self._pulls.pop(name, None)
-            case ForeignImageStored(name) if (pull := self._pulls.get(name)) and pull.stored_at is None:
-                if not pull.has_reached_store:
+            case ForeignImageStored(name):
+                if (pull := self._pulls.get(name)) and pull.stored_at is None and not pull.has_reached_store:
                     del self._pulls[name]
+                for key, pull in list(self._by_root.items()):
+                    if _is_same_repository(key, name) and pull.writes_elsewhere:
+                        del self._by_root[key]
             case AvailabilityChanged():
                 self.observing_since = now + SETTLING_TIME
                 self.has_current_requests = False
@@ -351,21 +418,34 @@ class Ledger:
     def may_be_manifest(self, digest: Digest, now: float) -> bool:
         """Return whether a new blob may be the manifest of a running pull, and is therefore worth reading."""
         download = self.downloads.get(digest)
-        return self._awaiting_root(now) is not None if download is None else download.is_manifest
+        return bool(self._awaiting_root(now)) if download is None else download.is_manifest
 
     def manifest_read(self, digest: Digest, manifest: Manifest, now: float) -> None:
         self._manifests[digest] = manifest
-        pull = self._awaiting_root(now)
-        if pull is not None and self._arrived_at(digest) >= pull.started_at:
-            others = (one for one in self._pulls.values() if one is not pull and one.stored_at is None)
-            self._set_root(
-                pull, digest, (one for one in others if one.has_root_by_tag and one.is_active(now))
-            )
-            pull.downloads[digest] = self._count_unrequested(digest, now, is_manifest=True)
+        children = {part.digest for part in manifest.children}
+        for pull in self._awaiting_root(now):
+            is_own = not pull.blobs or not children.isdisjoint(pull.downloads)
+            if is_own and self._arrived_at(digest) >= pull.started_at:
+                self._take_root_by_tag(pull, digest, now)
+        for key, pull in list(self._by_root.items()):
+            if key in self._by_root and digest in (parts := self._parts_of(pull)):
+                pull.downloads = self._downloads_during(pull, parts - pull.shared.keys())
+                for child in children:
+                    self._by_root.pop(pinned(key, child), None)
+
+    def _take_root_by_tag(self, pull: PullRecord, root: Digest, now: float) -> None:
+        key = pinned(pull.name, root)
+        self._by_root[key] = PullRecord(key, pull.started_at, pull.started_at, root)
+        others = (one for one in self._pulls.values() if one is not pull and one.stored_at is None)
+        self._set_root(pull, root, (one for one in others if one.has_root_by_tag and one.is_active(now)))
+        pull.downloads[root] = self._count_unrequested(root, now, is_manifest=True)
 
     def is_news(self, name: Reference, digest: Digest) -> bool:
         """Return whether a stored image may end a pull, so that its manifests are worth reading."""
-        return self._arrived_at(digest) >= self.observing_since or bool(self._pulls_of(name, digest))
+        is_begun = any(key.digest == digest or _is_same_repository(key, name) for key in self._by_root)
+        return (
+            is_begun or self._arrived_at(digest) >= self.observing_since or bool(self._pulls_of(name, digest))
+        )
 
     def copy_stored(self, name: Reference, digest: Digest) -> None:
         """Record a warm image or a spare, which ends no pull."""
@@ -393,14 +473,35 @@ class Ledger:
         was_stored = self.images.get(name) == digest
         is_unseen = arrived_at >= self.observing_since and digest not in self._name_counts
         self._put_image(name, digest)
-        for pull in self._pulls_of(name, digest):
-            # The record of the tag's previous image can change while the next one is being pulled.
-            if not was_stored or pull.root is None or pull.root in manifests:
-                self._finish(pull, name, digest, manifests, now)
-                # containerd resolves, but does not fetch, a manifest that another namespace holds.
-                is_unseen &= arrived_at - pull.requested_at >= RESPONSE_TIMEOUT
+        for pull in self._take_ended(name, digest, manifests, was_stored=was_stored):
+            self._finish(pull, name, digest, manifests, now)
+            # containerd resolves, but does not fetch, a manifest that another namespace holds.
+            is_unseen &= arrived_at - pull.requested_at >= RESPONSE_TIMEOUT
         self._copies.pop(digest, None)
         return is_unseen
+
+    def _take_ended(
+        self, name: Reference, root: Digest, manifests: ImageManifests, *, was_stored: bool
+    ) -> list[PullRecord]:
+        """Return the pulls that have stored an image, and delete the other records of those pulls."""
+        parts = _parts(root, manifests)
+        unnamed = [self._by_root.pop(key) for key in list(self._by_root) if key.digest in parts]
+        named = []
+        for pull in self._pulls_of(name, root):
+            if pull.is_unnamed:
+                if not parts.keys().isdisjoint(pull.downloads):
+                    # A pull that finds its manifests in the store begins with its config.
+                    configs = {one.config.digest for one in manifests.values() if one.config}
+                    pull.is_resumed = next(iter(pull.downloads)) not in configs
+                    unnamed.append(self._pulls.pop(pull.name))
+            # The record of the tag's previous image can change while the next one is being pulled.
+            elif not was_stored or pull.root is None or pull.root in manifests:
+                named.append(pull)
+        if named or not unnamed:
+            return named
+        unnamed[0].name = name
+        self._pulls[name] = unnamed[0]
+        return unnamed[:1]
 
     def mirror_listed(self, since: float) -> None:
         """Record from when hosts.toml lists the mirror. Pulls that began earlier are no sign of a fault."""
@@ -415,9 +516,10 @@ class Ledger:
             if part in self._unrequested and self._arrived_at(part) >= since:
                 self._count_unrequested(part, now, is_manifest=part in manifests).is_claimed = True
 
-    def _awaiting_root(self, now: float) -> PullRecord | None:
+    def _awaiting_root(self, now: float) -> list[PullRecord]:
+        """Return the running pulls that have requested their root by tag, the latest first."""
         waiting = (pull for pull in reversed(self._pulls.values()) if pull.has_root_by_tag and not pull.root)
-        return next((pull for pull in waiting if not pull.blobs and pull.is_active(now)), None)
+        return [pull for pull in waiting if pull.is_active(now)]
 
     def _arrived_at(self, digest: Digest) -> float:
         return self._unrequested.get(digest, (0, -1.0))[1]
@@ -474,7 +576,7 @@ class Ledger:
 
     def _share(self, claimed: Mapping[Digest, DownloadRecord]) -> None:
         """Move a finished pull's downloads to `shared` in the unfinished pulls that may need them."""
-        for pull in self._pulls.values():
+        for pull in (*self._pulls.values(), *self._by_root.values()):
             if pull.stored_at is None:
                 for digest in claimed.keys() & {*pull.downloads, *self._parts_of(pull)}:
                     pull.downloads.pop(digest, None)
@@ -501,16 +603,27 @@ class Ledger:
     def latest(self, name: Reference) -> PullRecord | None:
         return self._pulls.get(name)
 
+    def unnamed(self, name: Reference, root: Digest | None, now: float) -> PullRecord | None:
+        """Return the unfinished pull without a name that is most likely a pull of `name`.
+
+        That is the pull of `root`. For a tag that the node lacks, it is otherwise the repository's latest.
+        """
+        pulls = [
+            one for one in self.unfinished(now) if one.is_unnamed and _is_same_repository(one.name, name)
+        ]
+        if matching := [pull for pull in pulls if root is not None and pull.root == root]:
+            return matching[-1]
+        return pulls[-1] if pulls and name.digest is None and name not in self.images else None
+
     def finished(self, root: Digest) -> PullRecord | None:
         """Return the latest finished pull that downloaded blobs of an image, or used a copy of it."""
         pulls = (pull for pull in reversed(self._finished.values()) if pull.root == root)
         return next((pull for pull in pulls if pull.blobs or pull.copied), None)
 
     def image_downloads(self, pull: PullRecord) -> dict[Digest, DownloadRecord]:
-        """Return the downloads that a pull is known to need, including those that it shares with others."""
-        if pull.stored_at is not None:
-            return pull.downloads | pull.shared
-        return self._own_downloads(pull) | self._downloads_during(pull, self._parts_of(pull))
+        """Return the downloads of a finished pull or a pull by root, including those that it shares."""
+        later = self._downloads_during(pull, self._parts_of(pull)) if pull.stored_at is None else {}
+        return later | pull.downloads | pull.shared
 
     def _own_downloads(self, pull: PullRecord) -> dict[Digest, DownloadRecord]:
         """Return those of a pull's downloads that are known to belong to its image."""
@@ -541,9 +654,23 @@ class Ledger:
 
     def unfinished(self, now: float) -> Iterator[PullRecord]:
         """Yield the recent pulls that are running or have failed, oldest first."""
-        for pull in list(self._pulls.values()):
+        unnamed = (pull for pull in self._by_root.values() if pull.is_unnamed)
+        for pull in sorted((*self._pulls.values(), *unnamed), key=lambda pull: pull.requested_at):
             if self.is_unfinished(pull) and now - pull.active_at < PULL_TTL:
                 yield pull
+
+    def unfinished_images(self, now: float) -> list[PullRecord]:
+        """Return the recent pulls by root whose first manifest is stored, oldest first.
+
+        Each has a tag only if no other name was waiting for its manifest.
+        """
+        recent = (pull for pull in self._by_root.values() if now - pull.active_at < PULL_TTL)
+        return [
+            pull
+            for pull in recent
+            if pull.root and (root := (pull.downloads | pull.shared).get(pull.root))
+            if root.is_stored and not self._is_unread(root)
+        ]
 
     def stalled(self, now: float) -> list[PullRecord]:
         """Return the pulls whose downloads have stopped.
@@ -593,7 +720,7 @@ class Ledger:
         Earlier layers may never be requested, because containerd skips those that it has unpacked before.
         """
         running = (one for one in reversed(self._pulls.values()) if one.stored_at is None)
-        for pull in (one for one in running if digest in one.downloads):
+        for pull in (one for one in (*running, *reversed(self._by_root.values())) if digest in one.downloads):
             for part in filter(None, (pull.root, *pull.downloads)):
                 layers = manifest.layers if (manifest := self._manifests.get(part)) else ()
                 if rest := list(dropwhile(lambda layer: layer.digest != digest, layers)):

@@ -9,15 +9,28 @@ from spegel_gossip.interfaces.spares import Image
 from spegel_gossip.ledger.pulls import PULL_TTL, Ledger, MainSource, PullRecord
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.manifest import MAX_SIZE
+from spegel_gossip.oci.reference import repository_of
 
 MAX_REPORTED_PULLS: Final = 32
 
 
 def pull_progress(ledger: Ledger, filters: ContentFilter, now: float) -> tuple[PullProgress, ...]:
-    """Return the latest pull of each name and digest, with the bytes that are known to be its image's."""
-    pulls = (*ledger.recently_finished(now), *ledger.unfinished(now))
-    shown = [pull for pull in pulls if filters.allows_image(pull.name) and _has_begun(ledger, pull, now)]
-    latest = {(pull.name, pull.certain_root): pull for pull in shown[-MAX_REPORTED_PULLS:]}
+    """Return the latest pull of each name and digest. A pull is left out until its digest is known."""
+    # A pull that has only a digest may be that of a filtered tag.
+    filtered = {
+        repository_of(one.name) for one in ledger.unfinished(now) if not filters.allows_image(one.name)
+    }
+    running = (
+        one
+        for one in ledger.unfinished_images(now)
+        if one.name.tag or repository_of(one.name) not in filtered
+    )
+    pulls = (
+        replace(one, downloads=ledger.image_downloads(one))
+        for one in (*ledger.recently_finished(now), *running)
+    )
+    shown = [pull for pull in pulls if filters.allows_image(pull.name) and _has_begun(ledger, pull)]
+    latest = {(pull.name, pull.root): pull for pull in shown[-MAX_REPORTED_PULLS:]}
     return tuple(_progress(ledger, pull, now) for pull in latest.values())
 
 
@@ -30,24 +43,16 @@ def warm_progress(copies: Iterable[Image], unix_now: float) -> tuple[PullProgres
     )
 
 
-def _has_begun(ledger: Ledger, pull: PullRecord, now: float) -> bool:
-    """A build, or a pull into another containerd namespace, never writes to the store."""
-    if pull.certain_root is None and pull.has_overlapped:
-        # Any of the repository's downloads may be this pull's. The first shows which store it writes to.
-        possible = replace(pull, downloads=pull.downloads | pull.shared)
-        first = next(iter(possible.downloads.values()), None)
-        return first is not None and first.is_begun and (bool(pull.blobs) or possible.is_active(now))
-    known = replace(pull, downloads=ledger.image_downloads(pull))
-    return bool(known.sources or known.copied) or ledger.is_writing(known)
+def _has_begun(ledger: Ledger, pull: PullRecord) -> bool:
+    return bool(pull.sources or pull.copied) or ledger.is_writing(pull)
 
 
-def _progress(ledger: Ledger, record: PullRecord, now: float) -> PullProgress:
-    pull = replace(record, downloads=ledger.image_downloads(record))
+def _progress(ledger: Ledger, pull: PullRecord, now: float) -> PullProgress:
     links = tuple(_links(ledger, pull, now))
     unnamed = sum(download.unnamed for download in pull.blobs)
     if pull.stored_at is not None and not unnamed:
         state = "done"
-    elif pull.is_active(now) or (not pull.downloads and record.is_active(now)):
+    elif pull.is_active(now):
         state = "pulling"
     else:
         state = "stalled" if pull.pending else "idle"
@@ -60,7 +65,7 @@ def _progress(ledger: Ledger, record: PullRecord, now: float) -> PullProgress:
         download_ms=milliseconds((now if pull.pending else pull.downloaded_at) - pull.started_at),
         duration_ms=milliseconds((now if pull.stored_at is None else pull.stored_at) - pull.started_at),
         is_warm=pull.main_source is MainSource.WARM,
-        digest=str(pull.certain_root or ""),
+        digest=str(pull.root),
         is_size_known=ledger.knows_size(pull),
     )
 

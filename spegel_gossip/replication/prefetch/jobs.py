@@ -211,8 +211,9 @@ class Jobs:
         if isinstance(job.request, CopyRequest):
             return None
         image = job.request.image
-        pull = self.ledger.latest(image if image.digest is None else replace(image, tag=None))
-        return pull if pull is not None and pull.requested_at >= job.started_at else None
+        name = image if image.digest is None else replace(image, tag=None)
+        pulls = self.ledger.latest(name), self.ledger.unnamed(name, name.digest, trio.current_time())
+        return next((pull for pull in pulls if pull and pull.requested_at >= job.started_at), None)
 
     def _status(self, job: _Job, now: float) -> PullStatus:
         pull = self._pull_of(job) if job is self._current else job.pull

@@ -38,11 +38,13 @@ def sizes_shown(node, repository):
 
 @pytest.mark.parametrize("is_staggered", [False, True], ids=["at once", "one after another"])
 def test_each_roll_out_has_the_name_and_the_size_of_its_own_image(shared_lab, node, is_staggered):
-    repository, sizes, last_layers = f"team/at-once-{is_staggered:d}", {}, {}
+    repository, sizes, last_layers, tags = f"team/at-once-{is_staggered:d}", {}, {}, {}
     for number in (1, 2, 3):
         image = images.image(16500 + 10 * is_staggered + number, [MIB, number * MIB])
-        name = shared_lab.registry.push(images.index_of({"amd64": image}), repository, f"v{number}")
+        index = images.index_of({"amd64": image})
+        name = shared_lab.registry.push(index, repository, f"v{number}")
         sizes[name], last_layers[name] = sum(blob.size for blob in image.blobs), image.blobs[-1].digest
+        tags[f"{name.rpartition(':')[0]}@{index.root.digest}"] = name
     resumed, waiting = threading.Event(), set()
 
     def stall(request):
@@ -58,9 +60,12 @@ def test_each_roll_out_has_the_name_and_the_size_of_its_own_image(shared_lab, no
             if is_staggered:
                 wait_until(lambda one=name: one in sizes_shown(node, repository), what=f"{name} to be shown")
         wait_until(lambda: len(waiting) == len(sizes), what="all pulls to wait for their last layers")
-        if is_staggered:
-            wait_until(lambda: sizes_shown(node, repository) == sizes, what="the three running roll-outs")
-        assert sizes_shown(node, repository).items() <= sizes.items()
+        wait_until(
+            lambda: sorted(sizes_shown(node, repository).values()) == sorted(sizes.values()),
+            what="the three running roll-outs",
+        )
+        for name, size in sizes_shown(node, repository).items():
+            assert size == sizes[name if is_staggered else tags.get(name, name)]
         resumed.set()
         assert all(kubelet.outcome_of(pull).image_id for pull in pulls)
 
@@ -95,7 +100,6 @@ def test_tags_with_common_layers_each_appear_and_are_done_when_stored(shared_lab
                 wait_until(lambda: sizes_shown(node, repository), what="the first pull to wait for the base")
             pulls.append(stack.enter_context(kubelet.pulling(node, name)))
         wait_until(lambda: resolved == tags.keys(), what="both tags to be resolved")
-        # A second name of one digest requests nothing, so it may look like a name that does not exist.
         least = len(tags) if common == "base" else 1
         wait_until(lambda: len(rows_shown(node, repository)) >= least, what="the running roll-outs")
         assert "done" not in {row["state"] for row in rows_shown(node, repository).values()}

@@ -139,7 +139,7 @@ def sizes(runtime):
 
 @pytest.mark.parametrize("is_present", [False, True], ids=["new tags", "moved tags"])
 @pytest.mark.parametrize("order", list(itertools.permutations(TAGS)), ids=" ".join)
-async def test_tags_that_are_resolved_at_once_are_reported_when_their_images_are_known(order, is_present):
+async def test_tags_that_are_resolved_at_once_are_reported_by_digest_until_they_are_stored(order, is_present):
     runtime = Runtime()
     for tag in TAGS:
         if is_present:
@@ -150,11 +150,11 @@ async def test_tags_that_are_resolved_at_once_are_reported_when_their_images_are
             runtime.request("GET", f"manifests/{manifest.digest}")
             await runtime.add(manifest)
         await runtime.download(*TAGS[tag].blobs)
-        assert sizes(runtime) == {}
+    assert sizes(runtime) == {f"{APP}@{TAGS[tag].root.digest}": SIZES[f"{APP}:{tag}"] for tag in TAGS}
 
     for tag in order:
         await runtime.record(f":{tag}", TAGS[tag])
-        assert sizes(runtime).items() <= SIZES.items()
+        assert sizes(runtime)[f"{APP}:{tag}"] == SIZES[f"{APP}:{tag}"]
     assert sizes(runtime) == SIZES
 
 
@@ -167,6 +167,44 @@ async def test_overlapping_pulls_of_one_repository_each_have_their_own_bytes():
         runtime.open(image.blobs[1])
 
     assert sizes(runtime) == SIZES
+
+
+@pytest.mark.parametrize("is_by_tag", [False, True], ids=["containerd", "spegel-gossip pull"])
+async def test_a_tag_that_does_not_exist_is_not_reported_and_hides_no_other(is_by_tag):
+    runtime = Runtime()
+    for tag in ("typo", "v1"):
+        runtime.request("GET" if is_by_tag else "HEAD", f"manifests/{tag}")
+    if not is_by_tag:
+        runtime.request("GET", f"manifests/{IMAGE.root.digest}")
+    await runtime.add(IMAGE.root)
+    runtime.open(IMAGE.blobs[1])
+
+    assert sizes(runtime) == {f"{APP}@{IMAGE.root.digest}": sum(blob.size for blob in IMAGE.blobs)}
+    assert progress(runtime, ContentFilter.make([":v1$"])) == ()
+
+
+async def test_a_root_that_is_noticed_after_the_first_layers_request_gives_the_pull_its_digest():
+    runtime = Runtime()
+    runtime.request("GET", "manifests/v1")
+    runtime.open(IMAGE.blobs[1])
+    assert progress(runtime) == ()
+
+    await runtime.add(IMAGE.root)
+
+    assert sizes(runtime) == {f"{APP}:v1": sum(blob.size for blob in IMAGE.blobs)}
+
+
+@pytest.mark.parametrize("pause", [0, STALL_TIMEOUT + 1], ids=["a second pod", "a retry"])
+async def test_a_pull_that_finds_its_manifest_stored_keeps_its_digest(autojump_clock, pause):
+    runtime = Runtime()
+    await runtime.begin("v1", IMAGE)
+    await trio.sleep(pause)
+    runtime.request("HEAD", "manifests/v1")
+    runtime.open(IMAGE.blobs[1])
+
+    assert [(one.image, one.digest, one.state) for one in progress(runtime)] == [
+        (f"{APP}:v1", IMAGE.root.digest, "pulling")
+    ]
 
 
 def states(runtime):
@@ -200,10 +238,10 @@ async def test_two_tags_of_one_digest_both_appear_and_their_bytes_count_once():
     runtime.request("HEAD", "manifests/v1")
     await runtime.begin("v2", IMAGE)
     await runtime.download(*IMAGE.blobs)
-    assert states(runtime) == {"v1": "pulling", "v2": "pulling"}
+    assert states(runtime) == {IMAGE.root.digest.partition(":")[2]: "pulling"}
 
     await runtime.record(":v1", IMAGE)
-    assert states(runtime) == {"v1": "done", "v2": "pulling"}
+    assert states(runtime) == {"v1": "done"}
     await runtime.record(":v2", IMAGE)
     assert sizes(runtime) == {f"{APP}:v1": size, f"{APP}:v2": size}
     assert runtime.ledger.downloads.totals.total() == size + IMAGE.root.size
@@ -283,6 +321,7 @@ async def test_a_download_that_never_reaches_the_store_is_not_reported():
 
 async def test_an_abandoned_pull_stalls_and_is_forgotten(autojump_clock):
     runtime = Runtime()
+    await runtime.begin("v1", IMAGE)
     runtime.open(IMAGE.blobs[1])
     await runtime.write(IMAGE.blobs[1], 1000)
 
