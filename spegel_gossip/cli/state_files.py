@@ -8,6 +8,7 @@ import json
 import os
 import re
 import stat
+from collections.abc import Container
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -21,7 +22,8 @@ _TEMPORARY: Final = r"\.[0-9]+\.tmp"
 _HEX: Final = r"(?:[0-9a-f]{64}){1,2}"
 _BLOBS: Final = r"layout/blobs/sha(?:256|512)"
 _INGEST: Final = rf"layout/ingest/sha(?:256|512)-{_HEX}"
-_TRUST: Final = r"trust/[0-9a-f]{64}"
+_TRUST_DIRECTORY: Final = "trust"
+_TRUST: Final = rf"{_TRUST_DIRECTORY}/[0-9a-f]{{64}}"
 
 _FILES: Final = re.compile(
     rf"""
@@ -36,7 +38,7 @@ _FILES: Final = re.compile(
 """A name stays here after the last release that writes it, because nodes keep the file."""
 
 _LAYOUT_DIRECTORIES: Final = re.compile(rf"layout|layout/blobs|layout/ingest|{_BLOBS}|{_INGEST}")
-_TRUST_DIRECTORIES: Final = re.compile(rf"trust|{_TRUST}|{_TRUST}/_default")
+_TRUST_DIRECTORIES: Final = re.compile(rf"{_TRUST_DIRECTORY}|{_TRUST}|{_TRUST}/_default")
 _LAYOUT_MARKER: Final = "layout/oci-layout"
 
 _FACTS: Final = "facts.json"
@@ -47,6 +49,7 @@ _GROUP_AND_OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
 def restrict_state_files(state_dir: Path, *, layout_root: Path | None = None) -> list[OSError]:
     """Take other users' access to the files that earlier releases wrote, and return what failed.
 
+    What a killed mirror has left is deleted, because it may have secrets.
     The directory itself keeps its mode. `layout_root` is the layout that the mirror is about to use.
     """
     layout = state_dir / "layout"
@@ -64,6 +67,8 @@ def restrict_state_files(state_dir: Path, *, layout_root: Path | None = None) ->
         try:
             if entry == layout and has_layout and _has_type(entry, stat.S_IFDIR):
                 _restrict(entry)
+            elif entry.name == _TRUST_DIRECTORY:
+                _remove_own(entry, state_dir)
             elif _FILES.fullmatch(entry.name) and _has_type(entry, stat.S_IFREG):
                 if entry.suffix == ".tmp":
                     entry.unlink()  # A killed mirror has left it, and nothing in it would ever expire.
@@ -99,25 +104,29 @@ def remove_login_hashes(state_dir: Path) -> None:
 
 def remove_state_files(state_dir: Path, admin_socket: Path) -> None:
     """Delete the files of a stopped mirror. `state_dir` itself stays, because a pod mounts it."""
+    if not is_dir(state_dir):
+        return
     has_layout = os.path.lexists(state_dir / _LAYOUT_MARKER)
+    sockets = {admin_socket, page_socket_path(admin_socket)}
+    for entry in sorted(state_dir.iterdir()):
+        _remove_own(entry, state_dir, has_layout=has_layout, sockets=sockets)
 
-    def clear(directory: Path) -> None:
+
+def _remove_own(
+    entry: Path, state_dir: Path, *, has_layout: bool = False, sockets: Container[Path] = ()
+) -> None:
+    """Delete a file that a release has written, or those in a directory that a release has made."""
+    name = entry.relative_to(state_dir).as_posix()
+    is_ours = _TRUST_DIRECTORIES.fullmatch(name) or (has_layout and _LAYOUT_DIRECTORIES.fullmatch(name))
+    if is_ours and _has_type(entry, stat.S_IFDIR):
         # The layout's marker sorts last, so an interrupted run can be repeated.
-        for entry in sorted(directory.iterdir()):
-            name = entry.relative_to(state_dir).as_posix()
-            is_ours = _TRUST_DIRECTORIES.fullmatch(name) or (
-                has_layout and _LAYOUT_DIRECTORIES.fullmatch(name)
-            )
-            if is_ours and _has_type(entry, stat.S_IFDIR):
-                clear(entry)
-                _remove_if_empty(entry)
-            elif (_FILES.fullmatch(name) and _has_type(entry, stat.S_IFREG)) or (
-                entry in {admin_socket, page_socket_path(admin_socket)} and _has_type(entry, stat.S_IFSOCK)
-            ):
-                entry.unlink()
-
-    if is_dir(state_dir):
-        clear(state_dir)
+        for child in sorted(entry.iterdir()):
+            _remove_own(child, state_dir, has_layout=has_layout, sockets=sockets)
+        _remove_if_empty(entry)
+    elif (_FILES.fullmatch(name) and _has_type(entry, stat.S_IFREG)) or (
+        entry in sockets and _has_type(entry, stat.S_IFSOCK)
+    ):
+        entry.unlink()
 
 
 def _has_type(entry: Path, file_type: int) -> bool:

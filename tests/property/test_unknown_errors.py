@@ -4,10 +4,10 @@ The cluster resolves a name only after a failing opinion, a failing probe with a
 which leaves the proof to the probes. It takes an image for public only after a survey has found it.
 """
 
-from pathlib import Path
 from types import SimpleNamespace
 
 import grpc
+import pytest
 import trio
 from hypothesis import given
 from hypothesis import strategies as st
@@ -89,7 +89,9 @@ class Containerd:
                 break
         raise _translate_error(self._error)
 
-    async def resolve(self, _image, _query):
+    async def resolve(self, _image, query):
+        if query.reference.startswith("127.0.0.1:0/"):  # the check of the test's hosts.toml
+            raise _translate_error(Exception("failed to resolve image: no resolve hosts: not found"))
         raise _translate_error(self._error)
 
     async def is_downloading(self, _digest):
@@ -99,12 +101,15 @@ class Containerd:
         pass
 
 
-def opinion_of(containerd, *, release, may_redirect, hosts, own):
+def opinion_of(containerd, state_dir, *, release, may_redirect, hosts, own):
     async def is_redirect_allowed(*_):
         return may_redirect
 
     async def own_login(_registry):
         return own
+
+    async def cri_headers(_name):
+        return {}
 
     path = SimpleNamespace(
         is_network_hidden=lambda: True,
@@ -113,7 +118,9 @@ def opinion_of(containerd, *, release, may_redirect, hosts, own):
         is_redirect_allowed=is_redirect_allowed,
         has_transfer_service=lambda: not release.startswith("1."),
     )
-    return ContainerdOpinion(path, containerd.tester, DirectTester(containerd, Path()), own_login)
+    return ContainerdOpinion(
+        path, containerd.tester, DirectTester(containerd, state_dir, cri_headers), own_login
+    )
 
 
 nodes = st.fixed_dictionaries(
@@ -136,20 +143,29 @@ failures = st.builds(
 )
 
 
-def test_the_errors_from_which_the_others_are_made_are_known_and_prove_an_outage():
+@pytest.fixture(scope="module")
+def state_dir(tmp_path_factory):
+    return tmp_path_factory.mktemp("state")
+
+
+def test_the_errors_from_which_the_others_are_made_are_known_and_prove_an_outage(state_dir):
     assert Cause.UNKNOWN not in {read_error(": ".join(links)).cause for links in KNOWN}
     containerd = Containerd(CallError(grpc.StatusCode.UNKNOWN, ": ".join(KNOWN[0])), "2.4.4")
-    opinion = opinion_of(containerd, release="2.4.4", may_redirect=False, hosts=[REGISTRY], own=NO_LOGIN)
+    opinion = opinion_of(
+        containerd, state_dir, release="2.4.4", may_redirect=False, hosts=[REGISTRY], own=NO_LOGIN
+    )
 
     failure = ProbeResult(ProbeOutcome.FAILED, "down", endpoint=REGISTRY)
     assert trio.run(opinion.ask, NAME, failure) is Opinion.NO_RESPONSE
 
 
 @given(unknown_errors(), st.sampled_from(grpc.StatusCode), nodes, failures)
-def test_an_unknown_error_proves_no_outage_no_refusal_and_no_public_image(text, code, node, failure):
+def test_an_unknown_error_proves_no_outage_no_refusal_and_no_public_image(
+    state_dir, text, code, node, failure
+):
     error = CallError(code, text)
     containerd = Containerd(error, node["release"])
-    opinion = opinion_of(containerd, **node)
+    opinion = opinion_of(containerd, state_dir, **node)
 
     async def check():
         assert await opinion.ask(NAME, failure) in {Opinion.UNSURE, Opinion.GOT_FURTHER}

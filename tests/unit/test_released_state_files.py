@@ -53,9 +53,8 @@ def test_a_released_entry_leaves_hosts_toml_without_a_trace(file, tmp_path):
 
     remove_hosts(HostsConfig(hosts_dir=ConfigPath.parse(str(tmp_path)), mirror=Address("127.0.0.1", 21500)))
 
-    assert copy.read_text() == (
-        'server = "https://registry.test"\n\n[host."https://cache.test"]\ncapabilities = ["pull", "resolve"]\n'
-    )
+    cache = '[host."https://cache.test"]\ncapabilities = ["pull", "resolve"]\n'
+    assert copy.read_text() == f'server = "https://registry.test"\n\n{cache}'
 
 
 def test_the_uninstall_deletes_each_file(tmp_path):

@@ -2,7 +2,9 @@
 
 results      what a test is about, and what containerd's error proves
 direct       asks the host through the transfer service of containerd 2.x
-through_cri  asks it through CRI and a redirect, for containerd 1.x and for what `direct` cannot send
+hosts_file   the temporary hosts.toml that gives `direct` the host's settings
+cri_headers  learns the headers that `direct` must send
+through_cri  asks the host through CRI and a redirect, for containerd 1.x and for what `direct` cannot send
 unmasking    repeats a failed test of `doctor` directly, if the mirror's advice has hidden the error
 
 A test asks for a random digest, which no registry has. A test of a login, and a survey, ask for the real name

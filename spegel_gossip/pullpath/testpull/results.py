@@ -2,7 +2,7 @@
 
 import secrets
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Final
 from urllib.parse import urlsplit
@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 import structlog
 
 from spegel_gossip.endpoint import metrics
+from spegel_gossip.interfaces.pulling import PullLogin
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.media_type import MANIFESTS
@@ -22,6 +23,9 @@ log = structlog.get_logger(__name__)
 
 MAX_TEST_PULLS: Final = 32
 """Test pulls at once. When a node loses its uplink, each host of each registry gets one."""
+
+AS_GUEST: Final = replace(NO_LOGIN, secret=PullLogin())
+"""An empty secret keeps containerd from using its own login."""
 
 
 class Route(Enum):
@@ -40,6 +44,9 @@ class Route(Enum):
 
     USUAL = auto()
     """CRI asks all hosts, each with its own settings."""
+
+    MIRROR = auto()
+    """CRI asks no host, because the mirror ends the pull at its first request."""
 
 
 class Result(Enum):
@@ -102,13 +109,13 @@ class FailedHost:
     is_survey: bool = False
     """Whether the test must show that the host serves the image, and not only that the host responds."""
 
-    has_node_settings: bool = False
-    """Whether CRI may send the host headers or a client certificate."""
+    asks_for_name: bool = False
+    """Whether the test asks for the real name in any case. Only the route `DIRECT` can."""
 
     @property
     def is_asked_for_content(self) -> bool:
         """Whether a working registry has what the test asks for, unlike the random digest."""
-        return self.failure.login is not None or self.failure.lacks_route
+        return self.asks_for_name or self.failure.login is not None or self.failure.lacks_route
 
     @property
     def with_scheme(self) -> RegistryEndpoint:

@@ -31,8 +31,9 @@ from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.oci.request import BlobRequest, ManifestRequest
 from spegel_gossip.probes.login import LoginIdentity
-from spegel_gossip.probes.results import TEST_TIMEOUT, Contact, ProbeResult, ResolveStep
+from spegel_gossip.probes.results import NO_RESULT, TEST_TIMEOUT, Contact, ProbeResult, ResolveStep
 from spegel_gossip.pullpath.testpull.results import (
+    AS_GUEST,
     FailedHost,
     Result,
     Route,
@@ -50,6 +51,8 @@ MAX_REMEMBERED: Final = 256
 DISCARD_TIMEOUT: Final = 2.0
 
 DOWNLOAD_POLL_INTERVAL: Final = 0.25
+
+_NO_HOST: Final = FailedHost(RegistryEndpoint(""), NO_RESULT, (), AS_GUEST)
 
 
 class DownloadingPuller(LoginPuller, Protocol):
@@ -72,6 +75,7 @@ class _Pull:
     result: Result = Result.PENDING
     redirects: int = 0
     loses_headers: bool = False
+    first_request: Request | None = None
 
     def end(self, result: Result) -> None:
         if not self.scope.cancel_called:
@@ -86,7 +90,10 @@ class _Pull:
         self.end(Result.UNKNOWN_STATUS if may_be_error else result_of_content(self.host, media_type))
 
     def respond(self, request: ManifestRequest | BlobRequest, head: Request) -> RegistryResponse:
-        if self.route is Route.USUAL or isinstance(request, BlobRequest):
+        if self.route is Route.MIRROR:
+            self.first_request = self.first_request or head
+            self.scope.cancel()
+        if self.route in {Route.USUAL, Route.MIRROR} or isinstance(request, BlobRequest):
             return _decline(request, head)
         containerd = ContainerdRelease.of(user_agent_of(head))
         hides_status = containerd is not None and not containerd.checks_resolving_get
@@ -169,14 +176,29 @@ class PullTester:
         """The latest test pulls. A request may still arrive after its pull has been cancelled."""
 
     async def pull(self, name: Reference, host: FailedHost, route: Route, *, deadline: float) -> Result:
+        pull = _Pull(name, host, route, trio.move_on_at(deadline))
+        detail = await self._run(pull)
+        if route is not Route.USUAL and not pull.redirects and pull.result is not Result.UNSUPPORTED:
+            pull.result = Result.NOT_REDIRECTED
+        report(name, host, pull.route, pull.result, detail)
+        return pull.result
+
+    async def first_request(self, name: Reference) -> Request | None:
+        """Return the request with which CRI begins a pull, or None if the mirror does not get one."""
+        pull = _Pull(name, _NO_HOST, Route.MIRROR, trio.move_on_after(TEST_TIMEOUT))
+        await self._run(pull)
+        return pull.first_request
+
+    async def _run(self, pull: _Pull) -> str:
+        """Return containerd's error, if any."""
         digest, detail = random_digest(), ""
-        pull = self._pulls[digest] = _Pull(name, host, route, trio.move_on_at(deadline))
+        self._pulls[digest] = pull
         try:
             with pull.scope:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._notice_download, pull, digest)
                     try:
-                        await self._puller.pull(pinned(name, digest), host.login.secret)
+                        await self._puller.pull(pinned(pull.name, digest), pull.host.login.secret)
                     except PullFailedError as exc:
                         detail = exc.detail
                         pull.fail(exc, self._mirror_port)
@@ -186,10 +208,7 @@ class PullTester:
             with trio.CancelScope(relative_deadline=DISCARD_TIMEOUT, shield=True):
                 await self._puller.discard(digest)
             pull.gone.set()
-        if route is not Route.USUAL and not pull.redirects and pull.result is not Result.UNSUPPORTED:
-            pull.result = Result.NOT_REDIRECTED
-        report(name, host, pull.route, pull.result, detail)
-        return pull.result
+        return detail
 
     async def pull_stored(self, image: Reference, login: LoginIdentity) -> bool:
         """Pull a real digest that containerd already has, and return whether that has succeeded."""

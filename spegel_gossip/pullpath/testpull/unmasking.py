@@ -1,9 +1,11 @@
 """Recovers the registry's error for `doctor`, where containerd reports the mirror's advice in its place."""
 
+from contextlib import suppress
+
 from spegel_gossip.interfaces.pulling import ImagePuller, PullFailedError
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.pullpath.model import PullPath
-from spegel_gossip.pullpath.testpull.direct import DirectTester
+from spegel_gossip.pullpath.testpull.direct import DirectTester, InexactTestError
 from spegel_gossip.stores.containerd.error_chain import Cause, read_error
 from spegel_gossip.util.resources import run_in_thread
 
@@ -23,5 +25,6 @@ class UnmaskingPuller:
             if read_error(exc.own_words).cause is Cause.MESSAGE and self._path.has_transfer_service():
                 listed = await run_in_thread(self._path.hosts, image.registry, abandon_on_cancel=True)
                 if listed.endpoints:
-                    await self._direct.request_absent(image, listed.endpoints[-1])
+                    with suppress(InexactTestError):
+                        await self._direct.ask(image, listed.endpoints[-1])
             raise

@@ -77,8 +77,12 @@ class Scene:
         failure = ProbeResult(ProbeOutcome.FAILED, "", contact, login=login)
         host = FailedHost(endpoint, failure, [], *[login] * bool(login), is_survey=is_survey)
         name = Reference.parse(f"{endpoint.url.split('/')[2]}/{self.name.repository}:v1")
-        tester = partial(DirectTester, state_dir=self._directory)
+        tester = partial(DirectTester, state_dir=self._directory, cri_headers=no_headers)
         return self.call(lambda puller: tester(puller).pull(name, host, deadline=trio.current_time() + 60))
+
+
+async def no_headers(_name):
+    return {}
 
 
 def hang_up(_request):

@@ -61,6 +61,13 @@ def test_every_state_file_that_the_source_names_is_deleted(tmp_path):
     assert left_after_cleanup(tmp_path) == set()
 
 
+def test_a_start_deletes_the_hosts_file_of_an_interrupted_test_pull(tmp_path):
+    make(tmp_path, [f"trust/{DIGEST.hex}/_default/hosts.toml", "trust/notes"])
+
+    assert restrict_state_files(tmp_path) == []
+    assert [path.name for path in (tmp_path / "trust").iterdir()] == ["notes"]
+
+
 def test_the_files_of_other_programs_stay_at_every_depth(tmp_path):
     theirs = ["kubelet/members.json", "notes.json", "facts.json.bak", "other.1.tmp", "layout/README"]
     theirs += ["layout/blobs/sha256/notes", f"layout/ingest/sha256-{DIGEST.hex}/notes"]

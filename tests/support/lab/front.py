@@ -28,6 +28,10 @@ class Request:
     method: str
     path: str
     headers: http.client.HTTPMessage = field(compare=False)
+    query: str = field(default="", compare=False)
+
+    certificate: bytes | None = field(default=None, compare=False)
+    """The client's, if it has presented one."""
 
     @property
     def is_manifest(self):
@@ -114,8 +118,9 @@ class _Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
 
     def do_GET(self):
-        path = urlsplit(self.path).path
-        request = Request(self.client_address[0], self.command, path, self.headers)
+        _, _, path, query, _ = urlsplit(self.path)
+        certificate = self.connection.getpeercert(binary_form=True) if self.server.tls else None
+        request = Request(self.client_address[0], self.command, path, self.headers, query, certificate)
         self.server.requests.append(request)
         if (verdict := self.server.rule(request)) is None:
             is_for_token = self.server.upstream_port == TOKEN_PORT
