@@ -1,5 +1,6 @@
 """What happens to the nodes and to the registry between two pulls."""
 
+import re
 import shutil
 import time
 from contextlib import suppress
@@ -100,6 +101,13 @@ def _restart_containerd(stage):
         )
 
 
+def _remove_headers(stage):
+    """containerd goes on sending them until it restarts."""
+    for node in stage.twins.all:
+        text = node.path(node.platform.config).read_text()
+        node.replace_file(node.platform.config, re.sub(r".*\.headers\]\n.*", "", text))
+
+
 def _kill_mirror(stage):
     stage.twins.mirrored.kill()
     wait_until(lambda: not stage.twins.mirrored.member_states(), what="the mirror to end")
@@ -141,6 +149,7 @@ CHANGES = {
     "hosts.toml follows its folder": _write_files_after_folder,
     "certs.d is created again": _create_directory_again,
     "containerd restarts": _restart_containerd,
+    "headers leave config.toml": _remove_headers,
     "mirror restarts": _restart_mirror,
     "mirror dies": partial(_bypass, what="mirror dies", begin=_kill_mirror, end=_start_mirror),
     "pause": partial(_bypass, what="pause", begin=_command("pause"), end=_command("resume")),

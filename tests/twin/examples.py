@@ -265,6 +265,40 @@ private_addresses = Scenario(
 )
 """What containerd's destination policy changes."""
 
+
+def _behind_a_gateway(spares, *changes, **story):
+    """The tag moves, and a gateway begins to fail the requests that lack what the pods' requests have."""
+    pulls = _failing(Fault(503, spares=spares)) + _failing(Fault(503, spares=spares), Fault(404))
+    return Story(
+        (*changes, Change("tag moves"), *pulls), **{"access": "public", "network": "private"} | story
+    )
+
+
+header_in_a_drop_in = Scenario(
+    (_behind_a_gateway("header"), _behind_a_gateway("header", hosts_file="server", trust="ca")),
+    Setup(header="X-Team", is_header_in_drop_in=True),
+)
+header_that_has_left_the_file = Scenario(
+    (_behind_a_gateway("header", Change("headers leave config.toml"), Change("mirror restarts")),),
+    Setup(header="X-Team"),
+)
+gateway_for_an_address_or_a_certificate = Scenario(
+    (
+        _behind_a_gateway("address"),
+        _behind_a_gateway("certificate", hosts_file="server", has_certificate=True),
+    ),
+    Setup(proxy="optional"),
+)
+gateway_for_a_login = Scenario(
+    (
+        Story(
+            (Change("tag moves"), *_failing(Fault(503, "token", is_for_guests=True), login="none")),
+            access="public",
+            twins_login="right",
+        ),
+    )
+)
+
 moved_token_service = Scenario(
     tuple(
         Story(

@@ -8,12 +8,15 @@ HEADERS = {
     "header": ("Authorization", "Bearer token-in-the-hosts-file"),
     "wrong header": ("Authorization", "Bearer expired-token"),
 }
+CLIENT_FILE = "/etc/company/client.pem"
 _PULLS = 'capabilities = ["pull", "resolve"]\n'
 
 
 def _settings(story, node, table=""):
     """Return the registry's settings, for the top level or for the table with this name."""
     text = {"ca": 'ca = "private.pem"\n', "skip_verify": "skip_verify = true\n"}.get(story.trust, "")
+    if story.has_certificate:
+        text += f'client = "{CLIENT_FILE}"\n'
     if headers := sorted(HEADERS[one] for one in story.headers(node)):
         text += f"[{table}{'.' if table else ''}header]\n"
         text += "".join(f'{name} = "{value}"\n' for name, value in headers)

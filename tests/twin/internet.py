@@ -84,9 +84,9 @@ class Internet:
             return
         if is_tunnel:
             connection.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
-        self._connection(node, host, connection)
+        self._connection(node, host, connection, is_proxied=True)
 
-    def _connection(self, node, host, connection):
+    def _connection(self, node, host, connection, *, is_proxied=False):
         registry, role = self.registry, host.role
         is_at_old_address = registry.hosts[role] != host and role in registry.old_addresses
         if (registry.old_addresses if is_at_old_address else self.broken[node]).get(role) == "no backend":
@@ -100,8 +100,14 @@ class Internet:
             connection.sendall(b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n")
             return
 
-        def respond(*parts):
-            request = Request(node, role, "https" if is_tls else "http", *parts, is_at_old_address)
+        def respond(method, target, headers, body):
+            has = {
+                "header": "x-team" in headers,
+                "address": is_proxied,
+                "certificate": is_tls and connection.getpeercert(),
+            }
+            marks, scheme = frozenset(filter(has.get, has)), "https" if is_tls else "http"
+            request = Request(node, role, scheme, method, target, headers, body, is_at_old_address, marks)
             if is_tls or speaks != "TLS":
                 return registry.respond(request)
             registry.record(request)
@@ -114,8 +120,11 @@ class Internet:
             _Handler(connection, ("", 0), SimpleNamespace(respond=respond, style=registry.story.status_line))
 
 
-def server_context(files):
+def server_context(files, *, clients_authority=None):
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    if clients_authority:
+        context.verify_mode = ssl.CERT_OPTIONAL
+        context.load_verify_locations(clients_authority)
     context.load_cert_chain(files.certificate, files.key)
     return context
 

@@ -20,6 +20,7 @@ from lab.process import run
 from lab.shipped import ShippedNode
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.service import ContainerdService
+from twin.hosts_files import CLIENT_FILE
 from twin.places import NETWORKS, PROXY_ADDRESS, PROXY_PORT, hosts_of
 from twin.registry import LOGINS, NODE_TOKEN
 from twin.scenario import DNS_TIMEOUT, Setup
@@ -127,10 +128,14 @@ class Twins:
             settings.add('containerd.runtimes.runc.runtime_type = "io.containerd.runc.v2"')
         lines = sorted(settings)
         plugin = "io.containerd." + ("grpc.v1.cri" if is_version_2 else "cri.v1.images")
+        client = self.authorities["private"].issue(node, "127.0.0.1")
+        files = {CLIENT_FILE: client.certificate.read_text() + client.key.read_text()}
         if setup.header != "none":
-            lines.append(
-                f'[plugins."{plugin}".registry.headers]\n{setup.header} = ["{_HEADERS[setup.header]}"]'
-            )
+            table = f'[plugins."{plugin}".registry.headers]\n{setup.header} = ["{_HEADERS[setup.header]}"]'
+            if setup.is_header_in_drop_in:
+                files["/etc/containerd/conf.d/headers.toml"] = f"version = 3\n{table}\n"
+            else:
+                lines.append(table)
         for number, story in enumerate(scenario.stories, 1):
             if login := LOGINS.get(story.own_login(node)):
                 host, (user, password) = hosts_of(story, number)["registry"].authority, login
@@ -141,7 +146,7 @@ class Twins:
             lines.append(f"max_concurrent_downloads = {setup.transfer_downloads}")
         # An operator who has files in certs.d has made containerd read them.
         has_files = any(one.hosts_file != "none" or one.trust == "ca.crt" for one in scenario.stories)
-        files = {
+        files |= {
             "/etc/ssl/certs/node.pem": self.authorities["node"].path.read_text(),
             "/etc/resolv.conf": f"nameserver 127.0.0.1\nsearch .\noptions timeout:{DNS_TIMEOUT} attempts:2\n",
         }

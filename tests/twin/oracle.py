@@ -390,7 +390,7 @@ def _is_true(attempt, check, summary):
     situation = attempt.situation
     if check != "registry":
         return situation.mirror != "up" and check in {"pause", "hosts-read", "hosts-written"}
-    is_failing = bool(attempt.pull.faults or attempt.plain.error)
+    is_failing = bool(attempt.plain.error) or any(one.spares == "nothing" for one in attempt.pull.faults)
     if "considered down" in summary:
         # A finding may be out of date if it says how old it is.
         return is_failing or (

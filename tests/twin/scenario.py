@@ -53,6 +53,10 @@ class Fault(_Terse):
     is_for_guests: bool = False
     """Whether requests with a login, or with a token for one, are spared."""
 
+    spares: str = "nothing"
+    """What a gateway before the registry lets through, and a probe lacks: a "header" of `registry.headers`,
+    the "address" of containerd's proxy, or a client "certificate"."""
+
     def hits(self, repository):
         return self.repository in {"", repository}
 
@@ -63,7 +67,8 @@ class Fault(_Terse):
 
     @property
     def is_outage(self):
-        return self.host == "registry" and self.response in OUTAGES and not self.is_once and self.share == 1
+        is_whole = not self.is_once and self.share == 1 and self.spares == "nothing"
+        return self.host == "registry" and self.response in OUTAGES and is_whole
 
 
 @dataclass(frozen=True, repr=False)
@@ -210,6 +215,9 @@ class Story(_Terse):
     twins_lack_header: bool = False
     """Whether only the peer has that header."""
 
+    has_certificate: bool = False
+    """Whether hosts.toml names a client certificate, in a file that the mirror's pod does not mount."""
+
     streams_pages: bool = False
     """Whether its web pages lack a `Content-Length`."""
 
@@ -232,6 +240,10 @@ class Story(_Terse):
         return [pod for phase in phases for pod in phase.pods]
 
     @property
+    def pulls(self):
+        return [step for step in self.steps if isinstance(step, Pull)]
+
+    @property
     def caches(self):
         """The kind of each cache, by its role."""
         kinds = {"cache": self.cache, "second cache": self.second_cache}
@@ -247,7 +259,7 @@ class Story(_Terse):
 
     @property
     def has_blocked_tag(self):
-        return any(isinstance(step, Pull) and step.is_of_blocked_tag for step in self.steps)
+        return any(pull.is_of_blocked_tag for pull in self.pulls)
 
     def own_login(self, node):
         return self.peer_login if node == "peer" else self.twins_login
@@ -264,7 +276,8 @@ class Story(_Terse):
     @property
     def has_settings(self):
         """Whether containerd needs more than the registry's URL."""
-        return self.trust in {"ca", "ca.crt", "skip_verify"} or self.has_headers or self.is_loopback
+        has_tls_settings = self.trust in {"ca", "ca.crt", "skip_verify"} or self.has_certificate
+        return has_tls_settings or self.has_headers or self.is_loopback
 
     @property
     def is_loopback(self):
@@ -289,6 +302,9 @@ class Setup(_Terse):
 
     header: str = "none"
     """The name of a header in `registry.headers`, or "none"."""
+
+    is_header_in_drop_in: bool = False
+    """Whether that header is in conf.d, which the newest containerd reads without being told."""
 
     policy: str = "public"
     """The resolve policy of all images: "public", which is the mirror's default, "login" or "fallback"."""

@@ -57,7 +57,9 @@ class Stage:
             files = self.twins.authorities[_AUTHORITIES.get(trust, "private")].issue(
                 role, host.address, hosts=(host.name,), is_expired=trust == "expired"
             )
-            self.internet.tls[role] = server_context(files)
+            asks_client = self.story.has_certificate and role == "registry"
+            clients_authority = self.twins.authorities["private"].path if asks_client else None
+            self.internet.tls[role] = server_context(files, clients_authority=clients_authority)
             self.serve(host)
         self.set_faults(())
         self._hold()

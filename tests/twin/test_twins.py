@@ -15,6 +15,9 @@ LONG_EXAMPLES = (
     "blocked_tag_hidden_from_guests",
     "cache_before_docker_hub",
     "distant_cache_before_a_wrong_default",
+    "gateway_for_a_login",
+    "gateway_for_an_address_or_a_certificate",
+    "header_that_has_left_the_file",
     "long_waits",
     "lookup_timeout_on_k3s",
     "lost_route",
@@ -75,6 +78,7 @@ def test_drawn_pulls_differ_only_by_listed_exceptions(version, seed):
     [
         *((NEWEST, name) for name in ("outages", "moved_registries", "mistakes", "schemes")),
         (NEWEST, "authorization_header"),
+        (NEWEST, "header_in_a_drop_in"),
         (NEWEST, "busy_registry"),
         matrix(OLDEST, "busy_registry"),
         (NEWEST, "decoys"),

@@ -8,7 +8,7 @@ import trio
 from trio.testing import MockClock
 
 from engines.outages.node import ResolvingNode
-from engines.outages.registry import TIMEOUTS, Fault, Registry
+from engines.outages.registry import MARKS, TIMEOUTS, Fault, Registry
 
 BACK_OFFS = (10, 20)
 """Seconds before the kubelet's first two retries."""
@@ -48,6 +48,9 @@ class Case:
 
     has_cri: bool = True
 
+    release: int = 2
+    """containerd's major version. 1.x has no transfer service, so its tests go through CRI."""
+
     logins: str = "unseen"
     """"unseen" for pull secrets, "checked" for those under the policy `login`, or "own" for containerd's."""
 
@@ -74,7 +77,19 @@ CASES = [
         Case(Fault(*kind), pods=4, logins=logins, has_second_pod=True)
         for logins, kind in product(("checked", "own"), (*_KINDS, *_LOGIN_KINDS))
     ),
+    *(Case(Fault(*kind), pods=4, release=1) for kind in _KINDS),
+    *(
+        Case(Fault(*kind), pods=4, release=1, logins=logins)
+        for logins, kind in product(("checked", "own"), _LOGIN_KINDS)
+    ),
 ]
+
+BLIND_CASES = [
+    Case(Fault(step, failure, mark), pods=2, release=release)
+    for mark, release in product(MARKS, (1, 2))
+    for step, failure in (*product(["HTTP", "manifest"], _RESPONSES), ("HTTP", "no route"))
+]
+"""A gateway fails only the probes."""
 
 
 @dataclass
@@ -130,7 +145,11 @@ def play(case, seed=0):
             await node.pull(_NEIGHBOUR, has_secret=number % 4 != 3)
 
     async def main():
-        story = Story(case, node := ResolvingNode(registry, has_cri=case.has_cri, logins=case.logins))
+        mark = case.fault.scope if case.fault.scope in MARKS else None
+        node = ResolvingNode(
+            registry, has_cri=case.has_cri, logins=case.logins, release=case.release, mark=mark
+        )
+        story = Story(case, node)
         async with trio.open_nursery() as background:
             background.start_soon(node.resolver.run)
             await node.pull("well/first")

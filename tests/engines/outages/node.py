@@ -1,15 +1,17 @@
 """The real resolver between a model of containerd and `Registry`. The cluster holds what `pull` pulls."""
 
-from dataclasses import dataclass
+import tomllib
+from dataclasses import dataclass, replace
+from pathlib import Path
 from types import SimpleNamespace
 
 import trio
 
-from engines.outages.registry import HOST
+from engines.outages.registry import HOST, MARKS, STATUSES
 from fakes.lone_resolver import LAYER, ROOT, LoneResolver
 from spegel_gossip.endpoint.rules import RegistryConfig
 from spegel_gossip.interfaces.content import BlobAdded
-from spegel_gossip.interfaces.pulling import PullLogin
+from spegel_gossip.interfaces.pulling import PullFailedError, PullLogin, PullProblem
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.oci.resolve_policy import ResolvePolicies
@@ -18,6 +20,7 @@ from spegel_gossip.probes.dial import RuntimeView
 from spegel_gossip.probes.login import NO_LOGIN, LoginIdentity
 from spegel_gossip.probes.results import Contact
 from spegel_gossip.pullpath.second_opinion import ContainerdOpinion
+from spegel_gossip.pullpath.testpull.direct import DirectTester
 from spegel_gossip.pullpath.testpull.results import Result
 
 TIMEOUT = 30.0
@@ -25,9 +28,17 @@ TIMEOUT = 30.0
 
 TRIES_AFTER_SILENCE = 3
 
-_ENDPOINTS = [RegistryEndpoint(f"http://{HOST}/v2")]
+_STEPS = ("DNS", "connect", "challenge", "token", "manifest")
+_ENDPOINT = RegistryEndpoint(f"http://{HOST}/v2")
+_HEADERS = {"x-team": "payments"}
 _SECRET = LoginIdentity("key", PullLogin("user", "password"))
-_TEST_RESULTS = {"5xx": Result.SERVER_ERROR, "slow 5xx": Result.SERVER_ERROR, "429": Result.ANSWERED}
+_OWN_LOGIN = LoginIdentity("own", is_own=True, own_secrets={HOST: PullLogin("node", "password")})
+_TEST_RESULTS = {
+    "5xx": Result.SERVER_ERROR,
+    "slow 5xx": Result.SERVER_ERROR,
+    "429": Result.ANSWERED,
+    "401": Result.REFUSED,
+}
 
 
 @dataclass(frozen=True)
@@ -53,20 +64,26 @@ async def _is_allowed(*_):
 
 
 class ResolvingNode:
-    def __init__(self, registry, *, has_cri=True, logins="unseen", policy=None):
-        self._logins = logins
+    def __init__(self, registry, *, has_cri=True, logins="unseen", policy=None, release=2, mark=None):
+        """`release` is containerd's major version, and `mark` one of `MARKS` that the node is set up with."""
+        self._logins, self._mark = logins, mark
         policy = policy or ("login" if logins == "checked" else "fallback")
         self.registry, self.attempts, self.test_pulls = registry, [], 0
         self._under_test = []
         self.most_repositories_under_test = 0
-        view = RuntimeView(_ENDPOINTS, {})
-        prober, hosts = RegistryProber(lambda _: view), SimpleNamespace(endpoints=_ENDPOINTS)
+        endpoints = [
+            replace(_ENDPOINT, client_files=(("client.pem", ""),)) if mark == "certificate" else _ENDPOINT
+        ]
+        view = RuntimeView(endpoints, {})
+        prober, hosts = RegistryProber(lambda _: view), SimpleNamespace(endpoints=endpoints)
         hosts.mirror_has_dial_timeout = False
         path = SimpleNamespace(is_network_hidden=lambda: has_cri, hosts=lambda _: hosts, view=lambda _: view)
         path.is_running = lambda: has_cri
-        path.has_transfer_service, path.is_redirect_allowed = lambda: False, _is_allowed
-        tester, unused_direct = SimpleNamespace(pull=self._test_pull), SimpleNamespace(pull=self._test_pull)
-        opinion = ContainerdOpinion(path, tester, unused_direct, self._own_login)
+        path.has_transfer_service, path.is_redirect_allowed = lambda: release >= 2, _is_allowed
+        direct = DirectTester(self, registry.directory, self._cri_headers)
+        opinion = ContainerdOpinion(
+            path, SimpleNamespace(pull=self._test_through_cri), direct, self._own_login
+        )
         self._mirror = LoneResolver(
             RegistryConfig(resolve_policies=ResolvePolicies.parse([f".={policy}"])),
             probe=prober.probe,
@@ -76,8 +93,11 @@ class ResolvingNode:
         )
         self.resolver = self._mirror.resolver
 
+    async def _cri_headers(self, _name):
+        return _HEADERS if self._mark == "header" else {}
+
     async def _own_login(self, _registry):
-        return LoginIdentity("own", is_own=True) if self._logins == "own" else NO_LOGIN
+        return _OWN_LOGIN if self._logins == "own" else NO_LOGIN
 
     async def pull(self, repository, *, has_secret=True, retry=0, meanwhile=None):
         """`meanwhile` runs between the manifest and the layers of a pull that the cluster has resolved."""
@@ -115,36 +135,76 @@ class ResolvingNode:
         await self._mirror.is_resolved_by_cluster(name, login=login)
 
     async def _ask_registry(self, repository, has_secret):
-        for step in ("DNS", "connect", "challenge", "token", "manifest"):
+        for step in _STEPS:
             for _ in range(TRIES_AFTER_SILENCE):
                 with trio.move_on_after(TIMEOUT):
-                    if await self.registry.request(step, repository, is_guest=not has_secret):
+                    if await self.registry.request(step, repository, is_guest=not has_secret, marks=MARKS):
                         return False
                     break
             else:
                 return False
         return has_secret and not self.registry.refuses_logins
 
-    async def _test_pull(self, name, host, _route, *, deadline):
+    async def _test_through_cri(self, name, host, _route, *, deadline):
+        with trio.move_on_at(deadline):
+            is_unexpected = host.failure.contact < Contact.RESPONDED
+            step, failure = await self._send_test(
+                name, is_guest=host.login == NO_LOGIN, marks=MARKS, ends_at_challenge=is_unexpected
+            )
+            if failure is None:
+                return Result.GOT_FURTHER if step == "challenge" else Result.ANSWERED
+            is_page = failure == "page" and step != "token"
+            return Result.WEB_PAGE if is_page else _TEST_RESULTS.get(failure, Result.FAILED)
+        return Result.PENDING
+
+    async def resolve(self, name, query):
+        """Act as the transfer service, which sends only what the query and its hosts.toml give it."""
+        settings = _read_hosts(query.hosts_dir) if query.hosts_dir else {}
+        if "resolve" not in settings.get("capabilities", ["resolve"]):
+            raise PullFailedError(PullProblem.FAILED, "failed to resolve image: no resolve hosts: not found")
+        has = {"header": _HEADERS.items() <= query.headers.items(), "certificate": "client" in settings}
+        marks = [mark for mark in MARKS if has.get(mark, True)]
+        step, failure = await self._send_test(
+            name, is_guest=query.login == PullLogin(), marks=marks, on_challenge=query.on_challenge
+        )
+        if failure == "page" and step != "token":
+            return "text/html"
+        raise PullFailedError(PullProblem.FAILED, f"failed to resolve image: {_error(name, step, failure)}")
+
+    async def _send_test(self, name, *, is_guest, marks, ends_at_challenge=False, on_challenge=lambda: None):
+        """Return the last step, and its failure if any."""
         self.test_pulls += 1
         self._under_test.append(name.repository)
         self.most_repositories_under_test = max(self.most_repositories_under_test, len(set(self._under_test)))
         try:
-            return await self._send_test(name, host, deadline)
+            for step in _STEPS:
+                if step == "token" and not is_guest and self.registry.refuses_logins:
+                    self.registry.refused_tests += 1
+                    return step, "401"
+                failure = await self.registry.request(step, name.repository, is_guest=is_guest, marks=marks)
+                if failure or (step == "challenge" and ends_at_challenge):
+                    break
+                if step == "challenge":
+                    on_challenge()
+            return step, failure
         finally:
             self._under_test.remove(name.repository)
 
-    async def _send_test(self, name, host, deadline):
-        is_guest = host.login == NO_LOGIN
-        with trio.move_on_at(deadline):
-            for step in ("DNS", "connect", "challenge", "token", "manifest"):
-                if step == "token" and not is_guest and self.registry.refuses_logins:
-                    self.registry.refused_tests += 1
-                    return Result.REFUSED
-                if failure := await self.registry.request(step, name.repository, is_guest=is_guest):
-                    is_page = failure == "page" and step != "token"
-                    return Result.WEB_PAGE if is_page else _TEST_RESULTS.get(failure, Result.FAILED)
-                if step == "challenge" and host.failure.contact < Contact.RESPONDED:
-                    return Result.GOT_FURTHER
-            return Result.ANSWERED
-        return Result.PENDING
+
+def _read_hosts(directory):
+    return tomllib.loads(Path(directory, "_default", "hosts.toml").read_text())
+
+
+def _error(name, step, failure):
+    """Return containerd's words for the end of a test."""
+    url = f"http://{HOST}/v2/{name.repository}/manifests/v1"
+    if failure is None:
+        return f"{name}: not found"
+    if failure == "refused":
+        return f'failed to do request: Head "{url}": dial tcp 192.0.2.1:80: connect: connection refused'
+    status = STATUSES.get(failure, failure)
+    if step != "token":
+        return f"unexpected status from HEAD request to {url}: {status}"
+    cause = "unable to decode token response: invalid character '<' looking for beginning of value"
+    cause = cause if failure == "page" else f"unexpected status: {status}"
+    return f"failed to authorize: failed to fetch anonymous token: {cause}"

@@ -4,8 +4,17 @@ import random
 
 import pytest
 
-from engines.outages.cases import CASES, Case, false_cover, is_chance, missing_cover, play, recover
-from engines.outages.registry import Fault
+from engines.outages.cases import (
+    BLIND_CASES,
+    CASES,
+    Case,
+    false_cover,
+    is_chance,
+    missing_cover,
+    play,
+    recover,
+)
+from engines.outages.registry import MARKS, Fault
 
 PARTS = 32
 _SHUFFLED = random.Random(0).sample(list(enumerate(CASES)), len(CASES))
@@ -30,6 +39,14 @@ def _judge(stories):
 )
 def test_the_cluster_resolves_a_name_if_and_only_if_its_own_request_keeps_failing(part):
     assert _judge(play(case, seed) for seed, case in _SHUFFLED[part::PARTS]) == []
+
+
+@pytest.mark.parametrize("mark", MARKS)
+def test_a_registry_that_fails_only_probes_resolves_every_name(mark):
+    stories = [play(case) for case in BLIND_CASES if case.fault.scope == mark]
+
+    assert [one.case for one in stories if {it.resolver for it in one.queue} != {"registry"}] == []
+    assert _judge(stories) == []
 
 
 @pytest.mark.parametrize("has_cri", [True, False])
