@@ -3,6 +3,7 @@
 import hashlib
 import json
 from http import HTTPStatus
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -25,6 +26,7 @@ from spegel_gossip.interfaces.content import BlobAdded, ImageRemoved
 from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
 from spegel_gossip.ledger.attempts import RETRY_AFTER
 from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.manifest import Platform
 from spegel_gossip.oci.reference import pinned
 from spegel_gossip.oci.resolve_policy import ResolvePolicies
 from spegel_gossip.probes.login import NO_LOGIN, UNREADABLE_LOGIN, LoginIdentity, login_key
@@ -156,10 +158,39 @@ async def test_only_the_registrys_response_to_a_guest_opens_an_image(guarded, lo
     assert await cover_gap(guarded.resolver, NAME, IMAGE.digest) == ("covered" if is_open else "no-login")
 
 
+async def pull_without_a_secret(mirror, image, *manifests):
+    pod, mirror.is_declared = Pod(mirror), False
+    await pod.is_served()
+    for manifest in (image.root, *manifests):
+        await pod.download(SimpleNamespace(root=manifest))
+    await mirror.add(image, SOURCE)
+    await settle()
+    mirror.is_declared = True
+
+
+@pytest.mark.parametrize("is_accepted", [False, True], ids=["another program's login", "containerd's login"])
+async def test_a_pull_without_a_secret_earns_grants_only_if_containerd_can_repeat_it(guarded, is_accepted):
+    guarded.login, guarded.accepts_login = own_login("own"), is_accepted
+
+    await pull_without_a_secret(guarded, INDEX, INDEX.manifests[0])
+
+    assert await Pod(guarded).is_served() == is_accepted
+    platforms = (pinned(NAME, Digest.parse(one.digest)) for one in INDEX.manifests[:2])
+    granted = [await guarded.resolver.grants.has_grant(one, guarded.login) for one in platforms]
+    assert (granted, guarded.repeated_logins) == ([is_accepted, False], [guarded.login])
+
+
+async def test_a_pull_of_another_platform_is_not_repeated_because_that_would_download_an_image(guarded):
+    guarded.login, guarded.resolver.catalog.platform = own_login("own"), Platform("linux", "s390x")
+
+    await pull_without_a_secret(guarded, INDEX)
+
+    assert guarded.repeated_logins == []
+
+
 async def test_containerds_own_login_earns_a_grant_for_itself_alone(guarded):
-    guarded.login = own_login("right")
-    await Pod(guarded).download(OLD)
-    await guarded.add(OLD, SOURCE)
+    guarded.login, guarded.accepts_login = own_login("right"), True
+    await pull_without_a_secret(guarded, OLD)
 
     for guarded.login in (own_login("wrong"), NO_LOGIN, UNREADABLE_LOGIN):
         assert not await Pod(guarded).is_served()

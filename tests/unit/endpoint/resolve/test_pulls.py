@@ -64,8 +64,7 @@ def _quick_hashes(monkeypatch):
 
 
 async def grant(node, login):
-    node.resolver.grants.requested(IMAGE, login)
-    await node.resolver.on_content(BlobAdded(ROOT, size=1))
+    node.resolver.grants.earned(IMAGE, login)
     await trio.sleep(1)
 
 
