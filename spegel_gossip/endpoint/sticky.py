@@ -151,11 +151,13 @@ class StickyPulls:
 async def _resolve_if_public(
     name: Reference, resolver: Resolver, load: Callable[[Digest], Awaitable[VerifiedManifest]]
 ) -> tuple[VerifiedManifest, str]:
-    """Serve what the registry returns to a probe, or in an outage what it has returned before."""
+    """Serve what the registry returns to a probe, or in an outage what it has returned before.
+
+    If the probe and the latest pull disagree, either may be outdated, so the client must ask the registry.
+    """
     async with trio.open_nursery() as nursery:
         nursery.start_soon(resolver.upstreams.refresh, name.registry)
         known = await resolver.catalog.find(name)
-    version = resolver.catalog.next_version(name, known)
     began_at = trio.current_time()
     probe = await resolver.upstreams.probe(name)
 
@@ -165,7 +167,9 @@ async def _resolve_if_public(
         return await load(digest)
 
     if probe.shows_public_repository and (digest := name.digest or probe.digest):
-        resolver.catalog.confirm(name, digest, version)
+        if known and known[0].digest != digest:
+            resolver.catalog.contradict(name, digest, known)
+            raise DeferredToRegistryError(DeclineReason.CONTRADICTED)
         manifest = await load_in_scope(digest)
         await _require_unsigned(name, manifest, resolver)
         return manifest, "the registry confirmed this public image"

@@ -4,13 +4,13 @@ Nodes share this information as *facts*: small versioned values in the cluster's
 """
 
 import json
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
 import trio
 
-from spegel_gossip.admission.names import Origin
+from spegel_gossip.admission.names import Origin, is_outdated
 from spegel_gossip.endpoint.resolve.candidates import PULLED_RANK, RETAGGED_RANK, Candidate, choose
 from spegel_gossip.endpoint.resolve.scope import ManifestScope
 from spegel_gossip.interfaces.content import (
@@ -76,6 +76,11 @@ class Catalog:
     async def find(self, name: Reference) -> list[Candidate]:
         """Return the images that `name` could resolve to, best first."""
         found: list[Candidate] = []
+        probed: Fact | None = None
+
+        async def look_up_probe() -> None:
+            nonlocal probed
+            probed = await self.facts.lookup(_probed_key(name))
 
         async def look_up(kind: FactKind, platform: str = _ANY_PLATFORM) -> None:
             fact = await self.facts.lookup(FactKey(kind, str(name), platform))
@@ -88,12 +93,18 @@ class Catalog:
                 nursery.start_soon(look_up, FactKind.LOCAL)
             else:
                 nursery.start_soon(look_up, FactKind.PRESUMED)
+                nursery.start_soon(look_up_probe)
                 for platform in _runnable_on(self.platform):
                     nursery.start_soon(look_up, FactKind.HELD, platform)
         if not found:
             return [] if name.digest is None else [Candidate(name.digest)]
         # Responses arrive in any order, and every node must break a tie in the same way.
-        return choose(sorted(found, key=lambda candidate: candidate.digest, reverse=True))
+        found.sort(key=lambda candidate: candidate.digest, reverse=True)
+        return [_beside_probe(candidate, probed) for candidate in choose(found)]
+
+    def contradict(self, name: Reference, probed: Digest, known: Sequence[Candidate]) -> None:
+        """Publish that a probe has seen a tag point to `probed` instead of the best `known` image."""
+        self.facts.publish(_probed_key(name), Fact(self.next_version(name, known), probed))
 
     def current(self, name: Reference, digest: Digest) -> tuple[Digest, int]:
         """Return the digest that a local image's tag means now, and since when. No peer is asked."""
@@ -161,7 +172,8 @@ class Catalog:
     def confirm(self, name: Reference, digest: Digest, at_ms: int) -> None:
         """Publish a record that the upstream registry resolved `name` to `digest` at Unix time `at_ms`.
 
-        The record is kept after the image is deleted, so that the tag never reverts to an older digest.
+        Only a pull can show that, and never a probe. The record is kept after the image is deleted, so that
+        the tag never reverts to an older digest.
         """
         self.facts.withdraw(_local_key(name, digest))
         for subject in (name, pinned(name, digest)):
@@ -301,6 +313,18 @@ def _runnable_on(platform: Platform) -> set[str]:
     normal = normalize(platform)
     older = (replace(normal, variant=variant) for variant in _ARM_VARIANTS if variant < normal.variant)
     return {_ANY_PLATFORM, *map(_platform_key, (normal, *older))}
+
+
+def _beside_probe(candidate: Candidate, probed: Fact | None) -> Candidate:
+    if probed and is_outdated(
+        candidate.digest, known_at=candidate.version, probed=probed.digest, probed_at=probed.version
+    ):
+        return replace(candidate, contradicted_at_ms=probed.version)
+    return candidate
+
+
+def _probed_key(name: Reference) -> FactKey:
+    return FactKey(FactKind.PRIVATE, f"{name} at probe")
 
 
 def _local_key(name: Reference, digest: Digest) -> FactKey:

@@ -16,7 +16,7 @@ from typing import Final
 
 import trio
 
-from spegel_gossip.admission.names import covers_outages
+from spegel_gossip.admission.names import covers_outages, has_last_word
 from spegel_gossip.endpoint import metrics
 from spegel_gossip.endpoint.resolve.catalog import Catalog
 from spegel_gossip.endpoint.resolve.decision import effective_policy
@@ -84,13 +84,11 @@ class Witness:
         if not (hosts and await self._catalog.scope.allows(name, digest)):
             return None
         results = await map_concurrently(partial(self._ask, name, digest), hosts, limit=len(hosts))
-        # A cache may refuse only because its registry is down.
-        has_server = any(not host.is_cache for host in listed)
         responses: list[Digest | None] = []
         for host, result in zip(hosts, results, strict=True):
             if served := _digest_of(result):
                 responses.append(served)
-            elif _is_refusal(result) and not (host.is_cache and has_server):
+            elif result.is_refusal and has_last_word(host, listed):
                 responses.append(None)
         return responses
 
@@ -137,21 +135,14 @@ class Witness:
             await self._remember(name, digest, probe.result.server)
 
     async def _remember(self, name: Reference, digest: Digest, result: ProbeResult) -> None:
-        """Publish a move or a refusal, so that it still holds if the registry then fails for every node."""
-        access = self._probes.access
+        """Publish what ends the name's cover, in case the registry then fails for every node."""
         if result.outcome is ProbeOutcome.DENIED:
-            await access.record(name, result, self._probes.unix_ms())
+            await self._probes.access.record(name, result, self._probes.unix_ms())
         elif result.shows_public_repository and name.tag and result.digest and result.digest != digest:
-            await access.record(name, result, self._probes.unix_ms())
             known = await self._catalog.find(name)
             if known and known[0].digest == digest:  # Otherwise a pull has been quicker.
-                self._catalog.confirm(name, result.digest, self._catalog.next_version(name, known))
+                self._catalog.contradict(name, result.digest, known)
 
 
 def _digest_of(result: ProbeResult) -> Digest | None:
     return result.digest if result.outcome is ProbeOutcome.FOUND else result.unverified_digest
-
-
-def _is_refusal(result: ProbeResult) -> bool:
-    is_refused = result.outcome in {ProbeOutcome.DENIED, ProbeOutcome.NOT_FOUND} and not result.is_block_page
-    return is_refused or result.is_unverified_refusal

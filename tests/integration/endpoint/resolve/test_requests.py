@@ -65,6 +65,20 @@ async def test_other_programs_get_the_clusters_image_without_a_probe(start):
     assert (await mirror.resolve(agent=SCRIPT), mirror.probes) == (OLD.root.digest, 0)
 
 
+async def test_podman_gets_no_image_for_a_tag_if_a_probe_and_the_latest_pull_disagree(start):
+    mirror = await start()
+    await mirror.pull(OLD)
+    await mirror.pull(NEW)
+    mirror.outcome = ProbeOutcome.FOUND
+
+    for image, expected in ((NEW, NEW.root.digest), (OLD, DEFERRED)):
+        mirror.probed_digest = Digest.parse(image.root.digest)
+        assert await mirror.resolve(agent=PODMAN) == expected
+
+    mirror.is_declared = True
+    assert [await mirror.resolve(agent=PODMAN), await mirror.resolve()] == [DEFERRED, OUTAGE_REPORTED]
+
+
 @pytest.mark.parametrize(("is_signed", "expected"), [(False, HTTPStatus.OK), (True, DEFERRED)])
 async def test_podman_gets_a_signed_image_from_the_registry(start, is_signed, expected):
     mirror = await start()

@@ -185,8 +185,15 @@ async def test_another_attempt_is_no_repeat(start):
     assert pods_at_once == secrets_in_turn == {"registry"}
 
 
-async def test_the_policy_registry_has_no_cover_and_sends_no_probe(start):
-    node = start(FOUND, MANIFEST_ERROR, policy="registry")
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"policy": "registry"},
+        *({"policy": one, "tag_policies": [".=never"]} for one in ("public", "login", "cluster")),
+    ],
+)
+async def test_the_policy_registry_has_no_cover_and_sends_no_probe(start, options):
+    node = start(FOUND, MANIFEST_ERROR, **options)
     node.is_declared_down = True
 
     assert [await node.pull(AS_AFTER_429), await node.retry()] == ["registry", "registry"]

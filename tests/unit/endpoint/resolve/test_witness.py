@@ -145,8 +145,43 @@ async def test_what_a_witness_has_seen_still_holds_in_a_later_outage(start, resu
     await ask()
     await trio.sleep(1)
 
-    assert (await node.resolver.preview(APP)).candidate.digest == (result.digest or ROOT)
-    assert await node.probes.access.is_public_image(pinned(APP, ROOT)) == (result is not DENIED)
+    node.result = REFUSED
+
+    assert (await node.resolver.preview(APP)).candidate.digest == ROOT
+    assert await node.attempts(2) == [result is SAME] * 2
+    assert await node.is_resolved_by_cluster(pinned(APP, ROOT)) == (result is not DENIED)
+
+
+@pytest.mark.parametrize("policy", ["public", "fallback"])
+async def test_a_witness_ends_a_tags_cover_until_its_next_pull_and_opens_nothing(start, policy):
+    node = start(policy=policy)
+    ask = witness_on(node)
+    await node.observe(SAME)
+    node.result = MOVED
+    await ask()
+    await trio.sleep(1)
+    node.is_declared_down = True
+
+    assert not await node.is_resolved_by_cluster(APP)
+    assert (await node.resolver.preview(APP)).decision.reason is DeclineReason.CONTRADICTED
+    assert not await node.probes.access.is_public_image(pinned(APP, LAYER))
+
+    node.is_declared_down = False
+    await node.is_resolved_by_cluster(APP)
+    await node.fetch_manifest(APP)
+    await node.finish_pull(APP)
+    node.is_declared_down = True
+    assert await node.is_resolved_by_cluster(APP)
+
+
+async def test_a_slow_pull_of_the_image_that_a_witness_has_seen_has_cover(node):
+    node.catalog.confirm(APP, LAYER, 1)
+    node.catalog.contradict(APP, ROOT, await node.catalog.find(APP))
+
+    node.catalog.confirm(APP, ROOT, 2)
+    node.is_declared_down = True
+
+    assert await node.is_resolved_by_cluster(APP)
 
 
 @pytest.mark.parametrize(
