@@ -11,7 +11,7 @@ from installer import RELEASE, Node, Pod, step
 from installer.cluster import Cluster, query
 from installer.nodes import UNIT_LABEL
 from spegel_gossip.cli.output import print_line
-from spegel_gossip.cli.settings import CONFIG_ENVVAR
+from spegel_gossip.util.chart_values import CONFIG_ENVVAR
 from spegel_gossip.util.findings import format_names
 
 _NAME_SOURCES = {"--cluster-name", "--config", "SPEGEL_GOSSIP_CLUSTER_NAME", CONFIG_ENVVAR}

@@ -16,9 +16,10 @@ from installer.cluster import run
 from installer.nodes import ready_nodes
 from spegel_gossip.cli.output import print_line
 from spegel_gossip.cli.run import run as run_command
-from spegel_gossip.cli.settings import CONFIG_ENVVAR, load_settings
+from spegel_gossip.cli.settings import load_settings
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.errors import ConfigError
+from spegel_gossip.util.chart_values import CONFIG_ENVVAR
 
 ZONE_LABEL = "topology.kubernetes.io/zone"
 MAX_SEED_HINTS = 6

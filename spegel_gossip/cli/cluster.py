@@ -147,6 +147,10 @@ def images(pattern: str | None, as_json: bool, socket: Path, **flags: bool) -> N
             f"members are not counted: {missing}",
             err=True,
         )
+    if lost := [name for name in catalog["unreachable"] if name not in catalog["missing"]]:
+        print_line(
+            f"warning: the peer port fails on {format_names(lost)}, so images may be missing", err=True
+        )
     if catalog["truncated"]:
         print_line(
             "warning: the cluster has too many images to list them all; look up a single image with "
@@ -183,10 +187,12 @@ def _print_remedies(rows: Sequence[ClusterImageShape]) -> None:
             groups.setdefault(row["remedy"], []).append(row)
     for remedy, group in sorted(groups.items(), key=lambda item: -len(item[1]))[:MAX_LISTED]:
         names = format_names(list(dict.fromkeys(row["name"] for row in group)), shown=2)
-        print_line(f"\n{group[0]['reason']}: {names}", err=True)
+        print_line(err=True)
+        print_line(f"{group[0]['reason']}: {names}", err=True)
         print_line(INDENT + remedy, err=True)
     if len(groups) > MAX_LISTED:
-        print_line(f"\nuse --json or a PATTERN to see all {len(groups):,} remedies", err=True)
+        print_line(err=True)
+        print_line(f"use --json or a PATTERN to see all {len(groups):,} remedies", err=True)
 
 
 def _image_row(image: ClusterImageShape) -> tuple[object, ...]:

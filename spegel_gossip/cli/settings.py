@@ -17,9 +17,8 @@ from spegel_gossip.config import SETTINGS, default_of
 from spegel_gossip.config.setting import Setting
 from spegel_gossip.config.values import named, unit_warning
 from spegel_gossip.errors import ConfigError
+from spegel_gossip.util.chart_values import CONFIG_ENVVAR
 from spegel_gossip.util.textfiles import TextFileError, decode_text, parse_toml
-
-CONFIG_ENVVAR = "SPEGEL_GOSSIP_CONFIG"
 
 MAX_CONFIG_BYTES = 1024 * 1024
 """Maximum size of a settings file. A larger file is probably the wrong one."""

@@ -8,7 +8,8 @@ pull_log    logs each pulled image
 mirror_use  whether the runtime uses the mirror, and why not
 callers     whether the mirror can tell users and pods from the node's services
 host_port   whether a pod's hostPort is served, and only to the node
-cover       what can keep an image from a pod in an outage, and the remedies
+cover       what can keep an image from a pod in an outage
+cover_remedies  how to close each of those gaps
 forecast    predicts the outage cover of this node's images
 cover_check the check `cover` of `doctor`
 missing_layers  base layers that no node has

@@ -8,7 +8,8 @@ import trio
 
 from spegel_gossip.diagnostics.cluster.inventory import ImageInventory
 from spegel_gossip.diagnostics.cluster.reports import ReportedImage
-from spegel_gossip.diagnostics.cover import CoverGap, CoverState, import_remedy, outage_findings, remedy_for
+from spegel_gossip.diagnostics.cover import CoverGap, CoverState, outage_findings
+from spegel_gossip.diagnostics.cover_remedies import PolicySettings, import_remedy, remedy_for
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.oci.resolve_policy import ResolvePolicy
@@ -66,11 +67,12 @@ class CoverCheck:
         used = self._used or {}
         examples = {name.registry: name for name in used}
         down = {registry for registry, name in examples.items() if self._resolver.report.is_out(name)}
+        settings = self._resolver.config
         found = [
-            *outage_findings(used, down),
-            *_login_finding(self._without_login),
+            *outage_findings(used, down, lambda name: remedy_for(used[name], name, settings)),
+            *_login_finding(self._without_login, settings),
             _NOT_COUNTED if is_old or self._used is None else _count_finding(used),
-            *_import_finding(self._resolver.unshared_imports()),
+            *_import_finding(self._resolver.unshared_imports(), settings),
         ]
         warnings = [one for one in found if one.level is not Level.OK]
         return warnings or [Check.COVER.ok("; ".join(one.summary for one in found))]
@@ -85,13 +87,13 @@ def _gap_of(image: ReportedImage) -> CoverGap:
     return CoverGap.UNASSESSED if is_in_doubt else gap
 
 
-def _login_finding(names: list[Reference]) -> Iterator[Finding]:
+def _login_finding(names: list[Reference], settings: PolicySettings) -> Iterator[Finding]:
     """Under the default policy a private image is meant to have no cover, so only `login` gets a warning."""
     if names:
         yield Check.COVER.warn(
             f"no login is known to have pulled {_names(names)}, so no pod would get "
             f"{'them' if names[1:] else 'it'} in an outage",
-            remedy_for(CoverGap.NO_LOGIN, names[0]),
+            remedy_for(CoverGap.NO_LOGIN, names[0], settings),
             cause="images with the policy `login` have no outage cover",
         )
 
@@ -106,19 +108,19 @@ def _count_finding(used: Mapping[Reference, CoverGap]) -> Finding:
     return Check.COVER.ok(summary)
 
 
-def _import_finding(unshared: Mapping[Reference, bool]) -> Iterator[Finding]:
+def _import_finding(unshared: Mapping[Reference, bool], settings: PolicySettings) -> Iterator[Finding]:
     """Preloaded images alone are no problem."""
     if pulled := [name for name, is_pulled in unshared.items() if is_pulled]:
         yield Check.COVER.warn(
             f"this node has tried to pull {_names(pulled)}, which a node has imported, but the resolve "
             "policy does not share imports",
-            import_remedy(pulled),
+            import_remedy(pulled, settings),
             cause="nodes pull imported images that the resolve policy does not share",
         )
     elif unshared:
         yield Check.COVER.ok(
             f"other nodes cannot pull {format_count(len(unshared), 'imported image')} of this node "
-            f"({_names([*unshared])}): {import_remedy(unshared)}"
+            f"({_names([*unshared])}): {import_remedy(unshared, settings)}"
         )
 
 

@@ -137,7 +137,7 @@ class CoverForecaster:
             if number % IMAGES_PER_TURN == 0:
                 await trio.lowlevel.checkpoint()
             if not self._resolver.has_published(image.name, image.digest):
-                forecasts.append(Forecast(CoverGap.UNASSESSED))
+                forecasts.append(Forecast(CoverGap.UNASSESSED if image.is_copy else CoverGap.PUBLISHING))
                 continue
             is_complete = image.name.tag_name in self._resolver.catalog.store.tags()
             inputs, known = _Inputs(image, hosts[image.name.registry], is_complete), remembered.get(image)

@@ -132,15 +132,16 @@ class Reporter:
 
 
 async def _puller_report(parts: Parts, use: MirrorUse | None) -> bytes:
+    unreachable = tuple(one.name for one in parts.gossip.members() if parts.gossip.tcp_failure(one.name))
     if use is None:
-        return encode(PullerReport())
+        return encode(PullerReport(unreachable=unreachable))
     gaps = await use.cover_gaps()
     for registry in parts.registry_report.undetectable():
         gaps[registry] = [*gaps.get(registry, gaps[DEFAULT_FOLDER]), CoverGap.UNDETECTED]
     codes = {
         without_surrogates(name): tuple({gap.value: None for gap in found}) for name, found in gaps.items()
     }
-    return encode(PullerReport(platform_name(parts.catalog.platform), codes))
+    return encode(PullerReport(platform_name(parts.catalog.platform), codes, unreachable))
 
 
 def make_cluster_view(parts: Parts, reporter: Reporter, use: MirrorUse | None) -> ClusterView:

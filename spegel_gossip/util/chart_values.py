@@ -1,12 +1,16 @@
-"""Names the chart's values in a remedy, because an operator who uses the chart sets no flags."""
+"""Words a remedy for the way the mirror was installed. An operator who uses the chart sets no flags."""
 
+import json
 import os
 import re
+import shlex
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from spegel_gossip.util.findings import format_names
 
 CHART_ENVVAR: Final = "SPEGEL_GOSSIP_FROM_CHART"
+CONFIG_ENVVAR: Final = "SPEGEL_GOSSIP_CONFIG"
 
 CHART_VALUES: Final = {
     "--cluster-key-file": "cluster.key.existingSecret",
@@ -70,6 +74,19 @@ def with_chart_values(remedy: str, *, problem: str = "") -> str:
         return remedy
     notes = [f"{CHART_VALUES[flag]} sets {flag}" for flag in _flags_in(remedy) or _flags_in(problem)]
     return f"{remedy} {_NOTE}{format_names(notes, shown=len(notes))})" if notes else remedy
+
+
+def how_to_set(lists: Mapping[str, Sequence[str]]) -> str:
+    """Return the step that gives each flag a whole list of values, in a form that works as it is printed."""
+    arrays = {flag: json.dumps(values, ensure_ascii=False) for flag, values in lists.items()}
+    if os.environ.get(CHART_ENVVAR):
+        options = (f"--set-json {shlex.quote(f'{CHART_VALUES[flag]}={one}')}" for flag, one in arrays.items())
+        return f"run the installer or Helm again with `{' '.join(options)}`"
+    if path := os.environ.get(CONFIG_ENVVAR):
+        lines = " and ".join(f"`{flag.removeprefix('--')} = {one}`" for flag, one in arrays.items())
+        return f"set {lines} in {path} on every node and restart the mirrors"
+    words = (word for flag, values in lists.items() for value in values for word in (flag, value))
+    return f"restart every mirror with `{shlex.join(words)}`"
 
 
 def _flags_in(text: str) -> list[str]:

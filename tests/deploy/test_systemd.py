@@ -8,9 +8,10 @@ import pytest
 
 from spegel_gossip.cli.hosts import write
 from spegel_gossip.cli.run import run
-from spegel_gossip.cli.settings import CONFIG_ENVVAR, load_settings
+from spegel_gossip.cli.settings import load_settings
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.node.lifecycle import DRAIN_TIMEOUT
+from spegel_gossip.util.chart_values import CONFIG_ENVVAR
 from spegel_gossip.util.systemd import notify_ready
 
 SYSTEMD = Path(__file__).resolve().parents[2] / "deploy" / "systemd"

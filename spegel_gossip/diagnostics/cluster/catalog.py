@@ -9,11 +9,12 @@ from dataclasses import dataclass, field
 from operator import itemgetter
 from typing import Final
 
+from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.cluster.reports import PullerReport, ReportedImage
 from spegel_gossip.diagnostics.cluster.shapes import CatalogShape, ClusterImageShape, ImageTotalsShape
-from spegel_gossip.diagnostics.cover import CoverGap, CoverState, gap_rank, remedy_for
+from spegel_gossip.diagnostics.cover import CoverGap, CoverState, gap_rank
+from spegel_gossip.diagnostics.cover_remedies import remedy_for
 from spegel_gossip.oci.errors import InvalidReferenceError
-from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.reference import Reference, without_transport
 from spegel_gossip.pullpath.hosts.plan import DEFAULT_FOLDER
 from spegel_gossip.util.findings import format_names
@@ -116,6 +117,9 @@ class ClusterCatalog:
         """Lets the rows share their text."""
         self.is_truncated = False
 
+        self.unreachable: dict[str, str] = {}
+        """The nodes whose peer port fails for some member, each with the evidence."""
+
     def add(self, images: Iterable[ReportedImage], *, node: str, zone: str) -> None:
         self._nodes.add(node)
         for image in images:
@@ -133,13 +137,18 @@ class ClusterCatalog:
 
     def add_puller(self, report: PullerReport, *, node: str) -> None:
         self._platforms.add(report.platform)
+        for member in report.unreachable:
+            self.unreachable.setdefault(member, f"{node} cannot reach it over TCP")
         if any(report.gaps.values()):
             self._pullers[node] = report
 
-    def rows(
-        self, filters: ContentFilter, copies_wanted: Callable[[Reference], int], *, is_partial: bool = False
-    ) -> Iterator[ClusterImageShape]:
+    def rows(self, config: NodeConfig, *, is_partial: bool = False) -> Iterator[ClusterImageShape]:
         """Yield the rows of the `images` table. `is_partial` is whether a member's images are missing."""
+        doubt = (
+            f"{CoverGap.UNREACHABLE.reason} on {format_names(sorted(self.unreachable))}"
+            if self.unreachable
+            else ""
+        )
         for (repository, digest), copies in self._images.items():
             for tag in copies.listed_tags():
                 name = f"{repository}:{tag}" if tag else f"{repository}@{digest}"
@@ -147,13 +156,16 @@ class ClusterCatalog:
                     reference = Reference.parse(name)
                 except InvalidReferenceError:
                     continue
-                if not filters.allows_image(reference):
+                if not config.content_filter.allows_image(reference):
                     continue
                 _, current = self._current.get((repository, tag), (0, digest))
                 gap, reason = self._gap(reference, (repository, tag), digest, current)
                 if gap in _LACK_OF_COPIES and (is_partial or self.is_truncated):
                     gap, reason = CoverGap.UNANSWERED, CoverGap.UNANSWERED.reason
-                wanted, remedy = copies_wanted(reference), remedy_for(gap, reference)
+                among_reachable = gap.state
+                if doubt and gap.state.is_covered:
+                    gap, reason = CoverGap.UNREACHABLE, doubt
+                wanted, remedy = config.copies_wanted(reference), remedy_for(gap, reference, config)
                 shortfall = copies.shortfall(wanted)
                 yield {
                     "name": name,
@@ -169,6 +181,7 @@ class ClusterCatalog:
                     # An image that was preloaded on every node needs no sharing.
                     "needs_policy": gap is CoverGap.IMPORT and copies.count < len(self._nodes),
                     "cover": gap.state.value,
+                    "reachable_cover": among_reachable.value,
                     "cause": "" if gap is CoverGap.NO_GAP else gap.value,
                     "reason": reason,
                     "remedy": self._remedies.setdefault(remedy, remedy),

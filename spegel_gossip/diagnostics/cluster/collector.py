@@ -59,6 +59,9 @@ class MissingReports:
     failed: dict[str, str] = field(default_factory=dict)
     """Why the request failed, by member name."""
 
+    unreachable: set[str] = field(default_factory=set)
+    """The members in `failed` that gave no response at all."""
+
     unchecked: list[str] = field(default_factory=list)
     """The members for which the poll had no time left. They do not count as failed."""
 
@@ -100,6 +103,7 @@ class Collector:
                     gaps.failed[peer.name] = f"the report request failed with HTTP status {status}"
             except WireError as exc:
                 gaps.failed[peer.name] = exc.reason
+                gaps.unreachable.add(peer.name)
             except DecodeError as exc:
                 gaps.failed[peer.name] = str(exc)
             del pending[peer.name]

@@ -157,9 +157,12 @@ class HealthSummary:
 
     def _add_cover(self, node: str, catalog: CatalogShape) -> None:
         """Replace the members' warnings about an outage, each of which knows only that member's images."""
-        rows = (row for row in catalog["images"] if row["in_use"] and row["cause"])
-        used = {Reference.parse(row["name"]): CoverGap.of_code(row["cause"]) for row in rows}
-        for finding in map(reported_finding, outage_findings(used, self._registries_down)):
+        rows = {
+            Reference.parse(row["name"]): row for row in catalog["images"] if row["in_use"] and row["cause"]
+        }
+        used = {name: CoverGap.of_code(row["cause"]) for name, row in rows.items()}
+        found = outage_findings(used, self._registries_down, lambda name: rows[name]["remedy"])
+        for finding in map(reported_finding, found):
             members = self._groups.pop((finding.check, finding.level, finding.cause), None)
             for member in members or [node]:
                 self._record(member, finding)

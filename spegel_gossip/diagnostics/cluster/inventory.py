@@ -127,7 +127,10 @@ class ImageInventory:
         if any(digest not in known for digest in unread):
             return None
         warm = {(image.name, image.root.digest) for image in self.spares() if image.is_warm}
-        held = [HeldImage(name, digest, known[digest].manifests) for name, digest in listed]
+        held = [
+            HeldImage(name, digest, known[digest].manifests, is_copy=self._targets.get(name) != digest)
+            for name, digest in listed
+        ]
         if (forecasts := await self._forecast(held)) is None:
             return None
         idle = await self._idle_manifests() if with_use else ()
@@ -166,8 +169,6 @@ class ImageInventory:
             is_warm,
             moved_to="" if current == digest else str(current),
             tag_version=version,
-            lacks_login=gap is CoverGap.NO_LOGIN,
-            is_private=gap in {CoverGap.PRIVATE, CoverGap.UNSURVEYED},
             is_unshared_import=gap is CoverGap.IMPORT,
             gap=(gap if is_offered else CoverGap.WITHHELD).value,
             needs_outage=forecast.needs_outage,

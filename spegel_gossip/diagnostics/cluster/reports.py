@@ -170,8 +170,9 @@ class ReportedImage(WireStruct, frozen=True):
 
     lacks_login: bool = False
     is_private: bool = False
+    """These two are no longer set. They keep the positions of the later fields."""
+
     is_unshared_import: bool = False
-    """Release 0.19.0 sends and reads these three instead of `gap`."""
 
     gap: str = ""
     """The `CoverGap` that the node predicts. The next two fields are those of its `Forecast`."""
@@ -198,6 +199,9 @@ class PullerReport(WireStruct, frozen=True):
 
     gaps: dict[str, tuple[str, ...]] = {}  # noqa: RUF012 - msgspec copies it
     """The codes of the node's `CoverGap`s by registry. `_default` stands for all other registries."""
+
+    unreachable: tuple[str, ...] = ()
+    """The live members that the node cannot reach over TCP."""
 
 
 def reported_finding(finding: Finding) -> ReportedFinding:

@@ -157,6 +157,9 @@ class ClusterImageShape(TypedDict):
     `logins` means the pods whose pull secret has pulled the image, and `partial` the pods on only some nodes.
     """
 
+    reachable_cover: str
+    """What `cover` would be if the nodes in `unreachable` did not exist."""
+
     cause: str
     """A code for `reason`, such as `private`, `no-login`, `import` or `incomplete`."""
 
@@ -205,6 +208,9 @@ class CatalogShape(TypedDict):
     members: int
     missing: dict[str, str]
     """For each member that is not counted, the reason."""
+
+    unreachable: dict[str, str]
+    """The nodes whose peer port fails, with the evidence. While there are any, no image is `covered`."""
 
     truncated: bool
     partial: bool

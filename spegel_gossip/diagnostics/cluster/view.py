@@ -2,7 +2,7 @@
 
 A command on the admin socket starts a new poll, or joins one that is running. Requests on the unauthenticated
 status port share one rate-limited poll. Without such demand, only the first member by name polls, to export
-the verdict on speed. A poll that runs out of time returns what it has, and says so.
+the verdict on speed and the gaps in cover. A poll that runs out of time returns what it has, and says so.
 """
 
 import re
@@ -105,8 +105,7 @@ class ClusterView:
         """Keep the metric of the verdict current. Prometheus cannot pair pulls, as no label names images."""
         while True:
             await trio.sleep(SPEED_POLL_INTERVAL)
-            is_first = all(self._config.node_name < peer.name for peer in self.other_members())
-            pulls = await self._poll_timed_pulls() if is_first else ClusterPulls()
+            pulls = await self._poll_timed_pulls() if self.is_first_member() else ClusterPulls()
             await export_time_ratios(pulls, wall_clock())
 
     async def findings(self, _query: Mapping[str, str]) -> HealthShape:
@@ -144,6 +143,10 @@ class ClusterView:
             subject = "several images have" if found else "no listed image has"
             raise ArgumentError(f"{subject} a digest that begins with {short}: give the whole digest")
         return found[0]
+
+    def is_first_member(self) -> bool:
+        """Return whether this node exports the metrics that describe the whole cluster."""
+        return all(self._config.node_name <= detail.member.name for detail in self._live())
 
     def other_members(self) -> list[Peer]:
         return [Peer.of(detail) for detail in self._live() if detail.member.name != self._config.node_name]
@@ -268,16 +271,21 @@ class ClusterView:
         def accept_puller(peer: Peer, data: bytes) -> None:
             catalog.add_puller(decode_puller_untrusted(data), node=peer.name)
 
+        async def ask_pullers() -> None:
+            """This report is small and quick, so a member that fails to send it is not merely busy."""
+            silent = await self._collector.collect(peers, PULLER_PATH, accept_puller, deadline=deadline)
+            catalog.unreachable |= {name: silent.failed[name] for name in silent.unreachable}
+
+        async def find_cut_off() -> None:
+            catalog.unreachable |= self._cut_off(await self._check_seeds(deadline))
+
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(
-                partial(self._collector.collect, peers, PULLER_PATH, accept_puller, deadline=deadline)
-            )
+            nursery.start_soon(ask_pullers)
+            nursery.start_soon(find_cut_off)
             gaps = await self._collector.collect(peers, IMAGES_PATH, accept, deadline=deadline)
         missing = gaps.failed | dict.fromkeys(gaps.unchecked, "the poll ran out of time")
         rows = []
-        for row in catalog.rows(
-            self._config.content_filter, self._config.copies_wanted, is_partial=bool(missing)
-        ):
+        for row in catalog.rows(self._config, is_partial=bool(missing)):
             rows.append(row)
             if len(rows) % ROWS_PER_TURN == 0:
                 await trio.lowlevel.checkpoint()
@@ -294,9 +302,25 @@ class ClusterView:
             "offset": 0,
             "members": len(peers),
             "missing": dict(sorted(missing.items())),
+            "unreachable": dict(sorted(catalog.unreachable.items())),
             "truncated": catalog.is_truncated,
             "partial": bool(missing) or catalog.is_truncated,
         }
+
+    def _cut_off(self, seed_check: SeedCheck) -> Mapping[str, str]:
+        """Return the nodes that are no live members, but may still start pods behind a firewall.
+
+        Without an up-to-date list of the nodes, a majority takes those that it has lost to be gone.
+        """
+        dead = {
+            detail.member.name: "it has stopped responding"
+            for detail in self._members()
+            if detail.member.state is MemberState.DEAD and not self._is_removed(detail.member)
+        }
+        lost = dead | dict(seed_check.absent)
+        if len(lost) >= len(self._live()):
+            return lost
+        return seed_check.absent if seed_check.lists_all_nodes else {}
 
     async def _check_seeds(self, deadline: float) -> SeedCheck:
         """Find the seed addresses that belong to no live member."""

@@ -61,7 +61,9 @@ def test_the_rule_that_explain_suggests_restores_the_cover_in_a_running_outage(b
     bench.registry.stop()
     assert pull(bench.puller, bench.name("v1"), LOGIN) == REFUSED
     rule = r"^registry\.lab/=fallback"
-    assert f"'{rule}'" in bench.puller.cli("explain", bench.name("v1"))
+    advice = " ".join(bench.puller.cli("explain", bench.name("v1")).split())
+    assert f"'{rule}'" in advice.replace("=login'", "=fallback'")
+    assert "`=fallback` in place of `=login`" in advice
 
     for node in (bench.holder, bench.puller):
         node.stop()

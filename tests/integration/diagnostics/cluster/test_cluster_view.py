@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from fakes.reporting_members import ReportingMembers, held_image
 from fakes.timed_pulls import exported_ratio, slower_from_peers
+from lab.ports import free_port
 from spegel_gossip.cli.main import run_cli
 from spegel_gossip.diagnostics.admin.server import AdminServer
 from spegel_gossip.diagnostics.cluster.reports import NodeTraffic, ReportedFinding, StatusReport
@@ -17,6 +18,7 @@ from spegel_gossip.diagnostics.cluster.view import DEPARTURE_GRACE
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.interfaces.messages import encode
 from spegel_gossip.net.wire.keyring import Keyring
+from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.member import MemberState
 
 
@@ -246,6 +248,44 @@ async def test_the_list_narrows_to_the_images_in_use_and_gives_the_remedy(cluste
     assert row.endswith("none   not public; single copy, on n1")
     assert "1 image: 1 without outage cover, 1 with a single copy" in err
     assert r"--resolve-policy '^registry\.example/=login'" in err
+    assert "\n\nnot public: " in err
+
+
+async def test_a_member_behind_a_firewall_makes_cover_unknown(cluster, cli):
+    cluster.members[0].images = encode([held_image(1)])
+    await cluster.add("n2", has_reports=False)
+    assert " covered " in (await cli("images"))[1]
+    (await cluster.add("n3")).address = Address("127.0.0.1", free_port())
+
+    _, out, err = await cli("images")
+
+    assert "unknown  the peer port fails on n3" in out
+    assert "open the peer port" in err
+
+
+@pytest.mark.parametrize(
+    ("live", "is_listed", "settings", "unreachable"),
+    [
+        pytest.param(0, False, {}, ["lost"], id="this node may be the one that is cut off"),
+        pytest.param(1, True, {"seed_dns": "peers.example"}, ["lost"], id="discovery still lists it"),
+        pytest.param(1, False, {"seed_dns": "peers.example"}, [], id="it has been removed"),
+        pytest.param(1, True, {}, [], id="a static list may be outdated"),
+    ],
+)
+async def test_a_dead_member_may_be_behind_a_firewall(cluster, live, is_listed, settings, unreachable):
+    cluster.members[0].images = encode([held_image(1)])
+    for number in range(live):
+        await cluster.add(f"live-{number}")
+    lost = await cluster.add("lost", state=MemberState.DEAD)
+    lost.address = Address("127.0.0.1", free_port())
+    cluster.seeds = [
+        member.address for member in cluster.members if is_listed or (live and member is not lost)
+    ]
+
+    catalog = await cluster.view(**settings).images({})
+
+    assert list(catalog["unreachable"]) == unreachable
+    assert [row["cover"] for row in catalog["images"]] == ["unknown" if unreachable else "covered"]
 
 
 @pytest.mark.parametrize("down", [(), ("other.example",), ("registry.example",)])

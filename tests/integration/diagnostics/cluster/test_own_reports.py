@@ -77,6 +77,20 @@ async def test_a_spare_of_another_version_of_a_tag_is_reported_too():
     assert reported == [(IMAGE.root.digest, False), (older.root.digest, True)]
 
 
+async def test_only_a_copy_is_taken_for_an_image_that_was_not_pulled():
+    spare, asked = named(":spare", images.image(5)), []
+
+    async def forecast(held):
+        asked.extend((image.name.tag, image.is_copy) for image in held)
+
+    copies = [SimpleNamespace(name=spare.name, root=spare, is_warm=True)]
+    inventory = ImageInventory(store_of(IMAGE), ContentFilter(), lambda: copies, forecast=forecast)
+    await inventory.on_content(named(":v1"))
+    await inventory.images()
+
+    assert asked == [("v1", False), ("spare", True)]
+
+
 async def test_a_slow_store_is_read_over_several_calls(autojump_clock):
     class SlowStore(MemoryStore):
         async def open(self, digest):

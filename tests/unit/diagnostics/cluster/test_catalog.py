@@ -1,12 +1,14 @@
+from types import SimpleNamespace
+
 import pytest
 from msgspec.structs import replace
 
 from fakes.reporting_members import held_image
 from spegel_gossip.diagnostics.cluster.catalog import ClusterCatalog, select
 from spegel_gossip.diagnostics.cluster.reports import PullerReport
-from spegel_gossip.diagnostics.cover import CoverGap, remedy_for
 from spegel_gossip.oci.filters import ContentFilter
-from spegel_gossip.oci.reference import Reference
+from spegel_gossip.oci.resolve_policy import ResolvePolicies
+from spegel_gossip.oci.tag_policy import TagPolicies
 
 AMD, ARM = held_image(1), held_image(1, platform="linux/arm64")
 
@@ -18,7 +20,13 @@ def rows(*inventories, wanted=1, filters=(), pullers=(), is_partial=False):
         catalog.add_puller(puller, node=f"n{number}")
     for number, images in enumerate(inventories):
         catalog.add(images, node=f"n{number}", zone="")
-    listed = catalog.rows(ContentFilter.make(filters), lambda _: wanted, is_partial=is_partial)
+    config = SimpleNamespace(
+        content_filter=ContentFilter.make(filters),
+        copies_wanted=lambda _: wanted,
+        resolve_policies=ResolvePolicies(),
+        tag_policies=TagPolicies(),
+    )
+    listed = catalog.rows(config, is_partial=is_partial)
     return sorted(listed, key=lambda row: row["name"])
 
 
@@ -116,6 +124,7 @@ def with_gap(gap, image=AMD, **fields):
         ([with_gap("from a later release")], "unknown", "old-release"),
         ([with_gap(""), replace(AMD, is_complete=False)], "covered", ""),
         ([AMD, with_gap("unassessed", is_warm=True)], "covered", ""),
+        ([with_gap("publishing"), with_gap("unassessed", is_warm=True)], "unknown", "publishing"),
         ([AMD, with_gap("layout-tag")], "covered", ""),
         ([with_gap("private", is_complete=False)], "none", "incomplete"),
     ],
@@ -195,10 +204,13 @@ def test_a_digest_that_a_pod_uses_has_a_row_beside_an_idle_tag():
     ]
 
 
-def test_every_gap_has_a_remedy_and_a_policy_is_named_as_a_chart_value(monkeypatch):
-    monkeypatch.setenv("SPEGEL_GOSSIP_FROM_CHART", "1")
-    remedies = {gap: remedy_for(gap, Reference.parse(AMD.name)) for gap in CoverGap}
+def test_a_member_that_another_cannot_reach_puts_every_promise_in_doubt():
+    held = [AMD, with_gap("known-logins", held_image(2)), with_gap("private", held_image(3))]
 
-    assert [gap for gap in CoverGap if not remedies[gap]] == [CoverGap.NO_GAP]
-    assert "spegelGossip.resolvePolicies" in remedies[CoverGap.PRIVATE]
-    assert "spegelGossip.tagPolicies" in remedies[CoverGap.TAG_POLICY]
+    listed = rows([], held, pullers=[PullerReport(unreachable=("n1",))])
+
+    assert [(row["cover"], row["reachable_cover"], row["reason"]) for row in listed] == [
+        ("unknown", "covered", "the peer port fails on n1"),
+        ("unknown", "logins", "the peer port fails on n1"),
+        ("none", "none", "not public"),
+    ]

@@ -113,6 +113,15 @@ def test_appended_fields_are_ignored(extra):
     assert reports.decode_images_untrusted(images) == IMAGES
 
 
+def test_the_report_on_pulls_keeps_its_order_and_may_lack_its_last_field():
+    report = reports.PullerReport("linux/amd64", {"r": ("bypass",)}, ("b",))
+    fields = ["linux/amd64", {"r": ["bypass"]}, ["b"]]
+
+    assert encode(report) == msgpack.packb(fields)
+    assert reports.decode_puller_untrusted(msgpack.packb(fields[:2])).unreachable == ()
+    assert reports.decode_puller_untrusted(msgpack.packb([*fields, "later"])) == report
+
+
 def test_an_unknown_level_is_a_warning():
     report = reports.StatusReport((reports.ReportedFinding("disk", "later"),))
 

@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 import trio
 
+from fakes.forecasts import cover_gap
 from fakes.lone_resolver import ROOT
 from fakes.memory_peers import MemoryRouter
 from lab import images
@@ -260,7 +261,9 @@ async def test_only_images_from_before_the_start_are_published_in_the_background
 
     await node.resolver.on_content(ImageChanged(WEB, ROOT, LONG_AGO_MS / 1000))
     assert node.resolver.is_publishing
+    assert await cover_gap(node.resolver, WEB, ROOT) == "publishing"
     await trio.sleep(1)
+    assert await cover_gap(node.resolver, WEB, ROOT) != "publishing"
     assert await node.resolver.scope.allows(WEB, ROOT)
 
 
