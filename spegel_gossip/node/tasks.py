@@ -46,6 +46,7 @@ DIAGNOSTIC_TASKS: Final = {
     "cover": Task("looks for images without outage cover"),
     "traffic": Task("saves and shares traffic totals"),
     "cluster-view": Task("reports on the whole cluster"),
+    "cover-count": Task("exports how many images in use lack outage cover"),
     "speed": Task("exports how fast peers are beside the registry"),
 }
 """The tasks that only listen. A pull behaves the same if they are dead or raise."""

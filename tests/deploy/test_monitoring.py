@@ -101,6 +101,21 @@ SERIES = {
         ("spegel_gossip_under_replicated_images", "2x300", A),
         ("spegel_gossip_under_replicated_images", "0x300", B),
     ],
+    "SpegelGossipCoverLost": [
+        ("spegel_gossip_uncovered_images", values, {**node, "reason": reason, "policy": policy})
+        for values, node, reason, policy in [
+            # Node b takes over the count.
+            ("2x230 stale", A, "no-login", "login"),
+            ("_x233 2x60", B, "no-login", "login"),
+            # A default install, gaps by design, and a gap that is new:
+            ("9x300", A, "private", "public"),
+            ("9x300", A, "incomplete", "public"),
+            ("9x300", A, "policy-registry", "registry"),
+            ("9x300", A, "import", "login"),
+            ("9x300", A, "tag-policy", "cluster"),
+            ("0x225 1x75", A, "platform", "fallback"),
+        ]
+    ],
     "SpegelGossipPeersSlower": [
         ("spegel_gossip_peer_pull_time_ratio", "2x300", {**A, "size": "1GB+"}),
         # Within the margin, too small, and different images:
@@ -120,6 +135,7 @@ SERIES = {
 LABELS = {
     "SpegelGossipNodeTainted": {"tainted_node": "c"},
     "SpegelGossipPeersSlower": {"size": "1GB+"},
+    "SpegelGossipCoverLost": {"reason": "no-login"},
     "SpegelGossipRegistryFallback": {},
     "SpegelGossipSplit": {"node": "a"},
     "SpegelGossipMemberDead": {"member": "c"},

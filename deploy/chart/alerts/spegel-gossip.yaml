@@ -249,6 +249,22 @@ groups:
             Losing a node during a registry outage could make them unavailable. `spegel-gossip images --at-risk` lists them.
             Free disk space on other nodes, or raise spegelGossip.spareBudget.
           runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#copies
+      - alert: SpegelGossipCoverLost
+        # Only a rule of the operator gives an image one of these policies. The reasons that are left out are by design, or
+        # pass by themselves. Another mirror may take over the count, which the range bridges.
+        expr: >-
+          sum by (cluster, namespace, job, reason) (max by (cluster, namespace, job, reason, policy) (max_over_time(
+            spegel_gossip_uncovered_images{policy=~"login|fallback|cluster", reason!~"import|tag-policy|publishing|survey-pending"}[5m]
+          ))) > 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} images in use lack the outage cover that their policy asks for ({{ $labels.reason }})."
+          description: >-
+            Their pods may not start on another node while the registry is down. `spegel-gossip images --in-use --uncovered`
+            lists the images, each with its remedy.
+          runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#cover
       - alert: SpegelGossipPeersSlower
         # The smallest pulls mostly wait for round trips.
         expr: max by (cluster, namespace, job, size) (spegel_gossip_peer_pull_time_ratio{size!="0-10MB"}) > 1.5

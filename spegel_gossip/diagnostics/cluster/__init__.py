@@ -8,6 +8,7 @@ early_pulls counts what a new node pulled before its mirror ran
 collector   serves this node's reports and requests those of other members
 health      merges the members' health checks into one result
 catalog     merges the members' image lists
+cover_count counts the images in use that lack outage cover, for a metric
 recent_pulls groups the members' pulls by image
 rollouts    lists the nodes that pull each image, with their bytes by source
 speed       times this node's pulls, and compares the cluster's by source

@@ -1,6 +1,6 @@
 """The metrics that describe the node as a whole, and the response to a scrape."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 import trio
 from prometheus_client import REGISTRY, Gauge, disable_created_metrics
@@ -20,6 +20,9 @@ BUILD_INFO.labels(__version__).set(1)
 MAX_REGISTRIES_NAMED = 10
 """Maximum number of registries with their own time series. At the limit, the last by name are left out."""
 
+type UncoveredImages = Callable[[], Mapping[tuple[str, str], int]]
+"""Returns the number of images by reason and policy."""
+
 
 def render_metrics(accept: str) -> tuple[bytes, str]:
     """Return all metrics in the format that the Accept header asks for, and that format's media type."""
@@ -28,13 +31,17 @@ def render_metrics(accept: str) -> tuple[bytes, str]:
 
 
 class FindingsCollector(Collector):
-    """Exports the most severe result of each health check, and the registries that are down."""
+    """Exports the most severe result of each health check, the registries that are down, and lost cover."""
 
     def __init__(
-        self, read: Callable[[], Sequence[Finding]], registries_down: Callable[[], Sequence[str]] = tuple
+        self,
+        read: Callable[[], Sequence[Finding]],
+        registries_down: Callable[[], Sequence[str]] = tuple,
+        uncovered: UncoveredImages = dict,
     ) -> None:
         self._read = read
         self._registries_down = registries_down
+        self._uncovered = uncovered
 
     def describe(self) -> list[Metric]:
         """Return nothing, so that registration does not call `collect` before the node runs."""
@@ -60,13 +67,25 @@ class FindingsCollector(Collector):
         for registry in sorted(set(self._registries_down()))[:MAX_REGISTRIES_NAMED]:
             down.add_metric([registry], 1)
         yield down
+        uncovered = GaugeMetricFamily(
+            "spegel_gossip_uncovered_images",
+            "Images in use in the cluster that are not known to have outage cover, by their `cause` in "
+            "`images --json` and their resolve policy. Only the first node in order of name exports this "
+            "metric. It counts every five minutes, or less often in a cluster of over 100 nodes.",
+            labels=["reason", "policy"],
+        )
+        for labels, count in self._uncovered().items():
+            uncovered.add_metric(labels, count)
+        yield uncovered
 
 
 async def export_findings(
-    read: Callable[[], Sequence[Finding]], registries_down: Callable[[], Sequence[str]]
+    read: Callable[[], Sequence[Finding]],
+    registries_down: Callable[[], Sequence[str]],
+    uncovered: UncoveredImages,
 ) -> None:
     """Export the health check results as Prometheus metrics until cancelled."""
-    collector = FindingsCollector(read, registries_down)
+    collector = FindingsCollector(read, registries_down, uncovered)
     REGISTRY.register(collector)
     try:
         await trio.sleep_forever()
