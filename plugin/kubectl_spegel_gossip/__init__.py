@@ -23,7 +23,8 @@ common_causes  the remedies that the mirror gives too
 pull_error  splits the kubelet's error into attempts, and each into its phase, host and innermost error
 pod_login   says what login a pod has for an image
 cover       `cover`
-workloads   the images that pods need, and their logins
+workloads   the images that pods and pod templates need, and their logins
+left_out    the nodes that have no working mirror
 earning     has mirrors pull with those logins, at a pace that registries tolerate
 dashboard   `dashboard`
 releases    finds the releases and their pods

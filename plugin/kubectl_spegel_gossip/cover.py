@@ -1,20 +1,23 @@
-"""`cover`: earns outage cover for the logins of running pods, and lists the pods that still lack cover.
+"""`cover`: earns outage cover for the logins of pods and pod templates, and lists those that still lack it.
 
-The mirrors predict each image's cover, as in `images`. Only for an image whose cover depends on the login
-does this command add a fact: whether a pod's own login has a grant.
+The mirrors predict each image's cover, as in `images`. This command adds what only Kubernetes knows: whether
+a pod's own login has a grant, and which nodes have no mirror.
 """
 
+import shlex
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from functools import cache, partial
+from operator import attrgetter
 from typing import Final
 
 import click
 
 from kubectl_spegel_gossip import session
-from kubectl_spegel_gossip.earning import Attempt, Earning
+from kubectl_spegel_gossip.earning import PREFETCH, Attempt, Earning
 from kubectl_spegel_gossip.kubectl import ForbiddenError, Json, Kubectl
+from kubectl_spegel_gossip.left_out import LeftOut
 from kubectl_spegel_gossip.output import (
     INDENT,
     PROGRAM,
@@ -26,9 +29,17 @@ from kubectl_spegel_gossip.output import (
     print_wrapped,
 )
 from kubectl_spegel_gossip.pull_secrets import MAX_LOGINS_BYTES, encode_logins, repository_of
-from kubectl_spegel_gossip.releases import Mirror, Release, mirror_container
+from kubectl_spegel_gossip.releases import Mirror, Release
 from kubectl_spegel_gossip.target import Target
-from kubectl_spegel_gossip.workloads import Keyring, Need, keyring_of, needs_of
+from kubectl_spegel_gossip.workloads import (
+    WORKLOAD_KINDS,
+    Keyring,
+    Need,
+    keyring_of,
+    needs_of,
+    owners_of,
+    template_of,
+)
 
 MAX_READINGS: Final = 5
 """How often the prediction is read while it lacks a new grant. At the limit, the last reading stands."""
@@ -40,8 +51,9 @@ _BY_LOGIN: Final = frozenset({"known-logins", "no-login"})
 
 _NOT_HELD: Final = (
     "no node has this image, or a filter excludes it from the mirror",
-    f"see `{PROGRAM} explain IMAGE`",
+    f"while the registry is up, run {PREFETCH}",
 )
+_ASK_DOCTOR: Final = f"run `{PROGRAM} doctor`"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,6 +64,7 @@ class Verdict:
     image: str
     secrets: Sequence[str]
     pods: Sequence[str]
+    templates: Sequence[str]
     is_covered: bool
     is_new: bool
     reason: str
@@ -59,10 +72,39 @@ class Verdict:
 
 
 class Prediction:
-    """The output of `images --json`, by the names that pods use."""
+    """The output of `images --json`, by the names that pods use, for the nodes that are not `left_out`."""
 
-    def __init__(self, rows: Sequence[Json]) -> None:
+    def __init__(self, catalog: Json, left_out: LeftOut) -> None:
+        unreachable = sorted(one for one in catalog.get("unreachable", ()) if not left_out.includes(one))
+        uncounted = sorted(one for one in catalog["missing"] if not left_out.includes(one))
+
+        self.doubt = ""
+        """Why no image is known to have cover."""
+        if unreachable:
+            self.doubt = f"cover is unknown: the peer port fails on {format_names(unreachable)}"
+        elif catalog["members"] < len(left_out.served):
+            self.doubt = (
+                f"cover is unknown: the mirror that was asked sees {catalog['members']:,} of "
+                f"{format_count(len(left_out.served), 'mirror')}"
+            )
+
+        self.not_listed = _NOT_HELD
+        """What it means that an image has no row, and the remedy."""
+        if self.doubt:
+            self.not_listed = self.doubt, _ASK_DOCTOR
+        elif uncounted:
+            self.not_listed = (
+                f"cover is unknown: no list of images from {format_names(uncounted)}",
+                _ASK_DOCTOR,
+            )
+        elif catalog["truncated"]:
+            self.not_listed = (
+                "cover is unknown: the list of images is cut short",
+                f"see `{PROGRAM} explain IMAGE`",
+            )
+
         self._rows: dict[str, Json] = {}
+        rows = map(_among_reachable, catalog["images"])
         # Later rows win: a tag means its current image, and a digest's own row says most about that digest.
         for row in sorted(rows, key=lambda row: (not row["moved_to"], "@" in row["name"])):
             self._rows[row["name"]] = self._rows[f"{repository_of(row['name'])}@{row['digest']}"] = row
@@ -70,6 +112,14 @@ class Prediction:
     def row_of(self, image: str) -> Json | None:
         _, has_digest, digest = image.partition("@")
         return self._rows.get(f"{repository_of(image)}@{digest}" if has_digest else image)
+
+
+def _among_reachable(row: Json) -> Json:
+    """A mirror cannot tell a firewall from a node that is down, so `Prediction.doubt` replaces its doubt."""
+    if row["cause"] != "unreachable":
+        return row
+    cover = row["reachable_cover"]
+    return row | {"cover": cover, "cause": "known-logins" if cover == "logins" else ""}
 
 
 def cover(target: Target, *, all_namespaces: bool, is_dry_run: bool, as_json: bool) -> int:
@@ -81,8 +131,19 @@ def cover(target: Target, *, all_namespaces: bool, is_dry_run: bool, as_json: bo
     kubectl = target.kubectl
     namespace = None if all_namespaces else target.namespace or kubectl.default_namespace
     mirrors = target.on_node(None)
-    prediction = _predict(kubectl, mirrors.mirrors)
-    needs = _read_needs(kubectl, namespace, mirrors.release)
+    pods = kubectl.items("pods", "--show-managed-fields", namespace=namespace)
+    listed = {kind: kubectl.items_if_allowed(f"{kind}s", namespace=namespace) for kind in WORKLOAD_KINDS}
+    if not (pods or any(listed.values())):
+        raise click.ClickException(f"there is no pod in namespace {namespace}: give another with -n, or -A")
+    accounts = kubectl.items_if_allowed("serviceaccounts", namespace=namespace)
+    nodes = kubectl.items_if_allowed("nodes")
+    others = {"serviceaccounts": accounts, "nodes": nodes}
+    everything = {f"{kind}s": found for kind, found in listed.items()} | others
+    unread = [resource for resource, found in everything.items() if found is None]
+    left_out = LeftOut(mirrors.release, nodes, pods)
+    predict = partial(_predict, kubectl, mirrors.mirrors, left_out)
+    prediction = predict()
+    needs = needs_of(*_without_own(pods, listed, mirrors.release), accounts or [], left_out.confining)
     print_line(f"checking {format_count(len({need.image for need in needs}), 'image')}", err=True)
     read_secret = cache(partial(_read_secret, kubectl))
     keyrings = {need: keyring_of(need, read_secret) for need in needs}
@@ -97,25 +158,30 @@ def cover(target: Target, *, all_namespaces: bool, is_dry_run: bool, as_json: bo
         result = {"earned": "earned cover", "known": "has cover"}.get(attempts[need].outcome, "no cover")
         print_line(f"[{number}/{len(due)}] {need.namespace}: {need.image}: {result}", err=True)
     if granted := [need.image for need, attempt in attempts.items() if attempt.has_grant]:
-        prediction = _predict_with_grants(kubectl, mirrors.mirrors, granted)
-    verdicts = [_judge(one, keyrings[one], prediction.row_of(one.image), attempts.get(one)) for one in needs]
+        prediction = _predict_with_grants(predict, granted)
+    verdicts = [_judge(one, keyrings[one], prediction, attempts.get(one), left_out) for one in needs]
     if as_json:
-        print_json({"images": [asdict(verdict) for verdict in verdicts]})
+        images = [asdict(verdict) for verdict in verdicts]
+        print_json({"images": images, "nodes_left_out": left_out.names, "unread": unread})
     else:
-        _print_gaps(verdicts, namespace)
+        _print_gaps(verdicts)
+        _print_promise(verdicts, namespace, left_out.names, unread)
     return int(not all(verdict.is_covered for verdict in verdicts))
 
 
-def _read_needs(kubectl: Kubectl, namespace: str | None, release: Release) -> list[Need]:
-    """The mirror's own pods are left out, because no mirror runs on a node while that node pulls them."""
+def _without_own(
+    pods: Sequence[Json], workloads: Mapping[str, Sequence[Json] | None], release: Release
+) -> tuple[list[Json], list[Json]]:
+    """Return the pods and templates but the mirror's, as no mirror runs while its node pulls its image."""
     own = {mirror.pod["metadata"]["uid"] for mirror in release.mirrors}
-    pods = kubectl.items("pods", "--show-managed-fields", namespace=namespace)
-    accounts = kubectl.items_if_allowed("serviceaccounts", namespace=namespace)
-    if accounts is None:
-        print_line("warning: you may not list service accounts, so only pods' own secrets count", err=True)
-    if not pods:
-        raise click.ClickException(f"there is no pod in namespace {namespace}: give another with -n, or -A")
-    return needs_of([pod for pod in pods if pod["metadata"]["uid"] not in own], accounts or [])
+    own.update(owner["uid"] for mirror in release.mirrors for owner in owners_of(mirror.pod))
+    templates = (
+        template_of(kind, workload)
+        for kind, found in workloads.items()
+        for workload in found or ()
+        if workload["metadata"]["uid"] not in own
+    )
+    return [pod for pod in pods if pod["metadata"]["uid"] not in own], list(filter(None, templates))
 
 
 def _read_secret(kubectl: Kubectl, namespace: str, name: str) -> Json | ForbiddenError | None:
@@ -125,29 +191,19 @@ def _read_secret(kubectl: Kubectl, namespace: str, name: str) -> Json | Forbidde
         return exc
 
 
-def _predict(kubectl: Kubectl, mirrors: Sequence[Mirror]) -> Prediction:
-    """During an upgrade, only the mirrors of the new image can predict."""
-    by_image: dict[str, list[Mirror]] = {}
-    for mirror in mirrors:
-        by_image.setdefault(mirror_container(mirror.pod["spec"]).get("image", ""), []).append(mirror)
-    for alike in by_image.values():
-        catalog, _ = session.query(kubectl, alike, "images", step_of="cover")
-        if "uncovered" in catalog:
-            return Prediction(catalog["images"])
-    raise click.ClickException(
-        "the mirrors run a release that cannot predict outage cover: upgrade them, or run "
-        f"`{PROGRAM} prefetch IMAGE --secret NAMESPACE/NAME` for each image"
-    )
+def _predict(kubectl: Kubectl, mirrors: Sequence[Mirror], left_out: LeftOut) -> Prediction:
+    catalog, _ = session.query(kubectl, mirrors, "images", step_of="cover")
+    return Prediction(catalog, left_out)
 
 
-def _predict_with_grants(kubectl: Kubectl, mirrors: Sequence[Mirror], images: Sequence[str]) -> Prediction:
+def _predict_with_grants(predict: Callable[[], Prediction], images: Sequence[str]) -> Prediction:
     """A grant takes a moment to reach the other holders of its image."""
     for _ in range(MAX_READINGS - 1):
-        prediction = _predict(kubectl, mirrors)
+        prediction = predict()
         if not any(row and row["cause"] == "no-login" for row in map(prediction.row_of, images)):
             return prediction
         time.sleep(READING_INTERVAL)
-    return _predict(kubectl, mirrors)
+    return predict()
 
 
 def _may_need_grant(row: Json) -> bool:
@@ -165,26 +221,47 @@ def _earn(earning: Earning, need: Need, keyring: Keyring, row: Json, release: Re
     return earning.earn(f"{repository_of(need.image)}@{digest}", keyring.logins, mirrors)
 
 
-def _judge(need: Need, keyring: Keyring, row: Json | None, attempt: Attempt | None) -> Verdict:
-    reason, remedy = _gap(keyring, row, attempt) or ("", "")
+def _judge(
+    need: Need, keyring: Keyring, prediction: Prediction, attempt: Attempt | None, left_out: LeftOut
+) -> Verdict:
+    if need.confined_to:
+        reason = f"no mirror is ready on {format_names(need.confined_to)}, so pulls there need the registry"
+        remedy = left_out.remedy(need.confined_to[0])
+    elif gap := _gap(keyring, prediction, need.image, attempt):
+        reason, remedy = gap
+    else:
+        reason, remedy = prediction.doubt, prediction.doubt and _ASK_DOCTOR
     return Verdict(
         namespace=need.namespace,
         image=need.image,
         secrets=need.secrets,
         pods=need.pods,
+        templates=need.templates,
         is_covered=not reason,
         is_new=attempt is not None and attempt.outcome == "earned",
         reason=reason,
-        remedy=remedy.replace("`spegel-gossip ", f"`{PROGRAM} "),
+        remedy=_filled_in(remedy, need, keyring),
     )
 
 
-def _gap(keyring: Keyring, row: Json | None, attempt: Attempt | None) -> tuple[str, str] | None:
+def _filled_in(remedy: str, need: Need, keyring: Keyring) -> str:
+    """Make the commands in a remedy work as they are printed."""
+    secret = f" --secret {need.namespace}/{keyring.source}" if keyring.source else ""
+    return (
+        remedy.replace("`spegel-gossip ", f"`{PROGRAM} ")
+        .replace(" --secret NAMESPACE/NAME", secret)
+        .replace(" IMAGE", f" {shlex.quote(need.image)}")
+    )
+
+
+def _gap(
+    keyring: Keyring, prediction: Prediction, image: str, attempt: Attempt | None
+) -> tuple[str, str] | None:
     """Return why a pod would not get an image in an outage, and the remedy."""
     if keyring.is_invalid:
         return keyring.problem
-    if row is None:
-        return _NOT_HELD
+    if (row := prediction.row_of(image)) is None:
+        return prediction.not_listed
     if row["cover"] == "covered" or (row["cover"] == "logins" and attempt and attempt.has_grant):
         return None
     if row["cause"] not in _BY_LOGIN or (attempt and attempt.has_grant):
@@ -194,7 +271,7 @@ def _gap(keyring: Keyring, row: Json | None, attempt: Attempt | None) -> tuple[s
     return attempt.words
 
 
-def _print_gaps(verdicts: Sequence[Verdict], namespace: str | None) -> None:
+def _print_gaps(verdicts: Sequence[Verdict]) -> None:
     groups: dict[tuple[str, str], list[Verdict]] = {}
     for verdict in verdicts:
         if not verdict.is_covered:
@@ -202,15 +279,30 @@ def _print_gaps(verdicts: Sequence[Verdict], namespace: str | None) -> None:
     for (reason, remedy), gaps in groups.items():
         print_level("fail", reason)
         for gap in gaps:
+            users = format_names([*gap.templates, *gap.pods])
             secrets = f", with {format_names(gap.secrets)}" if gap.secrets else ""
-            print_line(f"{INDENT}{gap.image} ({gap.namespace}: {format_names(gap.pods)}{secrets})")
+            print_line(f"{INDENT}{gap.image} ({gap.namespace}: {users}{secrets})")
         print_wrapped(f"{INDENT}next:   ", remedy)
         print_line()
-    pods = {(one.namespace, pod) for one in verdicts for pod in one.pods}
-    lacking = {(one.namespace, pod) for gaps in groups.values() for one in gaps for pod in one.pods}
+
+
+def _print_promise(
+    verdicts: Sequence[Verdict], namespace: str | None, left_out: Sequence[str], unread: Sequence[str]
+) -> None:
+    def share(noun: str, names_of: Callable[[Verdict], Sequence[str]]) -> str:
+        found = {(one.namespace, name) for one in verdicts for name in names_of(one)}
+        lacking = {(one.namespace, name) for one in verdicts if not one.is_covered for name in names_of(one)}
+        return f"{len(found - lacking):,} of {format_count(len(found), noun)}"
+
+    subject = share("pod", attrgetter("pods"))
+    if any(verdict.templates for verdict in verdicts):
+        subject += f" and {share('pod template', attrgetter('templates'))}"
     where = "all namespaces" if namespace is None else f"namespace {namespace}"
     earned = format_count(len({one.image for one in verdicts if one.is_new}), "image")
-    print_line(
-        f"{len(pods - lacking):,} of {format_count(len(pods), 'pod')} in {where} would get their images in "
-        f"an outage; earned cover for {earned}"
-    )
+    print_line(f"{subject} in {where} would get their images in an outage; earned cover for {earned}")
+    if left_out:
+        print_line(
+            f"that leaves out any pod that starts on {format_names(left_out)}, where no mirror is ready"
+        )
+    if unread:
+        print_line(f"that leaves out {', '.join(unread)}, which you may not list")

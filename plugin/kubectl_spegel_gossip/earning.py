@@ -23,7 +23,9 @@ At the limit, the command no longer pulls with that login.
 MAX_NODES: Final = 3
 """Nodes that are asked about one image, if the earlier nodes cannot pull it. At the limit, it stays a gap."""
 
-_INVALID_USAGE: Final = 2
+PREFETCH: Final = f"`{PROGRAM} prefetch IMAGE --secret NAMESPACE/NAME`"
+"""`cover.py` fills in the words in capitals, here and in the other remedies."""
+
 _AGAIN: Final = "run this command again"
 _IN_OUTAGE: Final = (
     f"{_AGAIN} when the registry is up; until then, only the policy `fallback` in "
@@ -37,10 +39,9 @@ _STOPS: Final = {
 """The outcomes after which a registry gets no further pull."""
 
 _OF_THE_NODE: Final = {
-    "old-release": ("node {node} runs an older release", f"finish the upgrade, and {_AGAIN}"),
     "not-stored": (
         "no node that was asked has pulled this image, although a node may have a copy",
-        f"run `{PROGRAM} prefetch IMAGE --secret NAMESPACE/NAME`",
+        f"run {PREFETCH}",
     ),
     "unavailable": ("{detail}", f"see `{PROGRAM} doctor`"),
     "unsupported": ("{detail}", f"see `{PROGRAM} doctor`"),
@@ -168,7 +169,5 @@ class Earning:
             return Attempt("unavailable", mirror.node, exc.summary)
         if done.code == 0:
             return Json(json.loads(done.stdout))
-        if done.code == _INVALID_USAGE:
-            return Attempt("old-release", mirror.node)
         error = error_line(done.stderr.decode(errors="replace")).removeprefix("spegel-gossip: ")
         return Attempt("unavailable", mirror.node, f"the mirror on node {mirror.node} failed ({error})")

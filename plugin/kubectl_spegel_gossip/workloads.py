@@ -1,4 +1,4 @@
-"""Finds the images that pods need, and the logins with which the kubelet would pull each image."""
+"""Finds the images that pods and pod templates need, and the kubelet's logins for each image."""
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -9,6 +9,16 @@ from kubectl_spegel_gossip.output import format_names
 from kubectl_spegel_gossip.pod_login import describe_missing
 from kubectl_spegel_gossip.pull_secrets import InvalidSecretError, Login, SecretError, full_name, logins_for
 
+WORKLOAD_KINDS: Final = (
+    "cronjob",
+    "daemonset",
+    "deployment",
+    "job",
+    "replicaset",
+    "replicationcontroller",
+    "statefulset",
+)
+
 _KINDS: Final = {"initContainers": "initContainerStatuses", "containers": "containerStatuses"}
 
 type ReadSecret = Callable[[str, str], Json | ForbiddenError | None]
@@ -17,12 +27,17 @@ type ReadSecret = Callable[[str, str], Json | ForbiddenError | None]
 
 @dataclass(eq=False)
 class Need:
-    """An image that the pods of one namespace pull with the same pull secrets."""
+    """An image that the pods and templates of one namespace pull with the same pull secrets."""
 
     namespace: str
     image: str
     secrets: tuple[str, ...]
+
+    confined_to: tuple[str, ...]
+    """The nodes without a mirror to which the pods are confined, if they are."""
+
     pods: list[str] = field(default_factory=list)
+    templates: list[str] = field(default_factory=list)
 
     nodes: list[tuple[str, str]] = field(default_factory=list)
     """The node of each container that was created from the image, and the digest that it has got."""
@@ -43,29 +58,61 @@ class Keyring:
     is_partial: bool = False
     """Whether the user may not read a Secret, which the kubelet can."""
 
+    source: str = ""
+    """The first Secret that has a login."""
+
     @property
     def is_usable(self) -> bool:
         """If False, there is a `problem`. containerd's own login cannot stand in for an unread Secret."""
         return not self.is_invalid and bool(self.logins or not self.is_partial)
 
 
-def needs_of(pods: Sequence[Json], accounts: Sequence[Json]) -> list[Need]:
-    """Return what the pods that have not ended need, sorted by namespace and image."""
+def template_of(kind: str, workload: Json) -> Json | None:
+    """Return the pod that a workload would create, named KIND/NAME, or None if it creates no more pods.
+
+    A ReplicaSet with an owner is a revision of that owner's template, or a past one.
+    """
+    metadata, spec = workload["metadata"], workload["spec"]
+    states = {
+        one["type"] for one in workload.get("status", {}).get("conditions", []) if one["status"] == "True"
+    }
+    is_revision = kind == "replicaset" and any(one.get("controller") for one in owners_of(workload))
+    if is_revision or states & {"Complete", "Failed"} or "deletionTimestamp" in metadata:
+        return None
+    template = (spec["jobTemplate"]["spec"] if kind == "cronjob" else spec)["template"]
+    place = {"namespace": metadata["namespace"], "name": f"{kind}/{metadata['name']}"}
+    return {"metadata": place, "spec": template["spec"], "status": {}}
+
+
+def owners_of(kube_object: Json) -> list[Json]:
+    return list(kube_object["metadata"].get("ownerReferences", []))
+
+
+def needs_of(
+    pods: Sequence[Json],
+    templates: Sequence[Json],
+    accounts: Sequence[Json],
+    confining: Callable[[Json], tuple[str, ...]],
+) -> list[Need]:
+    """Return what the templates and the pods that have not ended need, sorted by namespace and image."""
     by_name = {(one["metadata"]["namespace"], one["metadata"]["name"]): one for one in accounts}
-    needs: dict[tuple[str, str, tuple[str, ...]], Need] = {}
-    for pod in pods:
-        metadata = pod["metadata"]
+    needs: dict[tuple[str, str, tuple[str, ...], tuple[str, ...]], Need] = {}
+    for number, pod in enumerate([*pods, *templates]):
+        metadata, spec, is_template = pod["metadata"], pod["spec"], number >= len(pods)
         if pod["status"].get("phase") in {"Succeeded", "Failed"} or "deletionTimestamp" in metadata:
             continue
-        namespace = metadata["namespace"]
-        account = by_name.get((namespace, pod["spec"].get("serviceAccountName", "default")), {})
-        for secrets in _secret_lists(pod, account):
+        namespace, confined_to = metadata["namespace"], confining(spec)
+        account = by_name.get((namespace, spec.get("serviceAccountName") or "default"), {})
+        of_template = _secret_names(spec) or _secret_names(account)
+        for secrets in [of_template] if is_template else _secret_lists(pod, account):
             for image, digest in _images(pod):
-                need = needs.setdefault((namespace, image, secrets), Need(namespace, image, secrets))
-                if metadata["name"] not in need.pods[-1:]:
-                    need.pods.append(metadata["name"])
+                key = namespace, image, secrets, confined_to
+                need = needs.setdefault(key, Need(*key))
+                names = need.templates if is_template else need.pods
+                if metadata["name"] not in names[-1:]:
+                    names.append(metadata["name"])
                 if digest:
-                    need.nodes.append((pod["spec"]["nodeName"], digest))
+                    need.nodes.append((spec["nodeName"], digest))
     return [needs[key] for key in sorted(needs)]
 
 
@@ -92,16 +139,17 @@ def _images(pod: Json) -> Iterator[tuple[str, str]]:
     for kind, status_kind in _KINDS.items():
         ids = {one["name"]: one.get("imageID", "") for one in pod["status"].get(status_kind, [])}
         for container in spec.get(kind, []):
-            if container.get("imagePullPolicy") != "Never":
+            # A template may leave its image to a webhook.
+            if container.get("image", "").strip() and container.get("imagePullPolicy") != "Never":
                 yield full_name(container["image"]), ids.get(container["name"], "").partition("@")[2]
     for volume in spec.get("volumes", []):
-        if "image" in volume and volume["image"].get("pullPolicy") != "Never":
+        if volume.get("image", {}).get("reference") and volume["image"].get("pullPolicy") != "Never":
             yield full_name(volume["image"]["reference"]), ""
 
 
 def keyring_of(need: Need, read_secret: ReadSecret) -> Keyring:
     logins: list[Login] = []
-    missing, forbidden, useless = [], [], []
+    missing, forbidden, useless, sources = [], [], [], []
     for name in need.secrets:
         secret = read_secret(need.namespace, name)
         if secret is None:
@@ -111,6 +159,7 @@ def keyring_of(need: Need, read_secret: ReadSecret) -> Keyring:
         else:
             try:
                 logins += logins_for(secret, need.image)
+                sources.append(name)
             except InvalidSecretError as exc:
                 return Keyring(problem=(f"the pull secret {name} {exc.fact}", exc.remedy), is_invalid=True)
             except SecretError as exc:
@@ -123,4 +172,6 @@ def keyring_of(need: Need, read_secret: ReadSecret) -> Keyring:
         problem = f"the pull secret {format_names(missing)} does not exist", describe_missing(missing)[1]
     elif useless and not logins:
         problem = useless[0]
-    return Keyring(tuple(dict.fromkeys(logins)), problem, is_partial=bool(forbidden))
+    return Keyring(
+        tuple(dict.fromkeys(logins)), problem, is_partial=bool(forbidden), source=next(iter(sources), "")
+    )

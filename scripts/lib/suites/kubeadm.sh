@@ -6,7 +6,7 @@
 #   scripts/test kubeadm FILE...              only these tests, without building Spegel and the previous release
 #   scripts/test kubeadm VERSION [ARGUMENTS]  on this release of Kubernetes, such as 1.37.2, which it builds first
 export CI=true # a skipped test is a failure
-need_lab etcd=etcd-server
+need_lab etcd=etcd-server promtool=prometheus
 [ -x /opt/cni/bin/bridge ] || need_packages /usr/lib/cni/bridge=containernetworking-plugins
 case "${1:-}" in
 [0-9]*) export KUBERNETES_VERSION="$1" && shift ;;

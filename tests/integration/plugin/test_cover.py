@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from fakes.kube_objects import mirror_pod, workload
+from fakes.kube_objects import mirror_pod, node, workload
 from kubectl_spegel_gossip import earning, session
 
 OLD, NEW = "sha256:" + "0" * 64, "sha256:" + "1" * 64
@@ -39,7 +39,8 @@ class Mirrors:
 
     def __init__(self):
         self.rows, self.pulls, self.rests, self.grants = [], [], [], set()
-        self.old_nodes, self.failure = set(), ""
+        self.broken_nodes, self.failure = set(), ""
+        self.catalog = {"members": 2, "missing": {}, "unreachable": {}, "truncated": False}
 
     def run(self, _kubectl, mirrors, arguments, *, stdin=b"", **_):
         node = mirrors[0].node
@@ -51,9 +52,9 @@ class Mirrors:
                 else one
                 for one in self.rows
             ]
-            answer = {"images": rows} | ({} if node in self.old_nodes else {"uncovered": 0})
-        elif node in self.old_nodes:
-            return session.Outcome(2, b"", b"no such option", node, 0)
+            answer = self.catalog | {"images": rows}
+        elif node in self.broken_nodes:
+            return session.Outcome(1, b"", b"no socket", node, 0)
         else:
             passwords = [one["password"] for one in json.loads(stdin)]
             answer = self._earn(node, arguments[-1], passwords, int(arguments[1].partition("=")[2]))
@@ -86,9 +87,9 @@ def mirrors(cluster, monkeypatch):
 
 @pytest.fixture
 def cover(cluster, plugin):
-    def run(*pods, flags=(), new_image="mirror:new"):
+    def run(*pods, flags=()):
         own = [mirror_pod("n1"), mirror_pod("n2")]
-        own[1]["spec"]["containers"][0]["image"] = new_image
+        own[0]["metadata"]["ownerReferences"] = [{"uid": "mirror"}]
         cluster.set(pods=[*own, *pods])
         return plugin.run("cover", "-A", *flags)
 
@@ -169,7 +170,10 @@ def test_a_secret_that_the_operator_may_not_read_is_named(cluster, mirrors, cove
     result = cover(pod("api", "r.io/app:v1", "right"))
 
     assert (result.code, "you may not read the pull secret right" in result.stdout) == (1, True)
-    assert ("you may not list service accounts" in result.stderr, "[1/1]" in result.stderr) == (True, False)
+    assert ("serviceaccounts, nodes, which you may not list" in result.stdout, "[1/1]" in result.stderr) == (
+        True,
+        False,
+    )
 
 
 def many(mirrors, *secrets):
@@ -204,25 +208,144 @@ def test_a_dry_run_pulls_nothing(mirrors, cover):
     assert (result.code, mirrors.pulls, "without --dry-run" in result.stdout) == (1, [], True)
 
 
-def test_a_node_of_the_previous_release_is_passed_over(mirrors, cover):
-    mirrors.old_nodes = {"n1"}
+def test_a_node_whose_mirror_fails_is_passed_over(mirrors, cover):
+    mirrors.broken_nodes = {"n1"}
     mirrors.rows = [row("r.io/app:v1", holders=["n1", "n2"]), row("r.io/lone:v1")]
 
     result = cover(pod("api", "r.io/app:v1", "right"), pod("lone", "r.io/lone:v1", "right"))
 
     assert mirrors.pulls == [("n2", f"r.io/app@{OLD}", "right")]
-    assert (result.code, "node n1 runs an older release" in result.stdout) == (1, True)
+    assert (result.code, "the mirror on node n1 failed (no socket)" in result.stdout) == (1, True)
+
+
+def owner(name, image, *secrets, status=None, owners=(), **spec):
+    """A workload of any kind."""
+    pod_spec = {"containers": [{"name": "app", "image": image}], **spec}
+    template = {"template": {"spec": pod_spec | {"imagePullSecrets": [{"name": one} for one in secrets]}}}
+    metadata = {"name": name, "namespace": "shop", "uid": name, "ownerReferences": list(owners)}
+    return {
+        "metadata": metadata,
+        "spec": template | {"jobTemplate": {"spec": template}},
+        "status": status or {},
+    }
+
+
+@pytest.mark.parametrize(
+    "kind",
+    ["cronjob", "daemonset", "deployment", "job", "replicaset", "replicationcontroller", "statefulset"],
+)
+def test_a_template_without_pods_earns_cover_for_its_rotated_secret(cluster, mirrors, cover, kind):
+    mirrors.rows = [row("r.io/app:v1", "known-logins")]
+    cluster.set(**{f"{kind}s": [owner("idle", "r.io/app:v1", "right")]})
+
+    before, after = cover(flags=["--dry-run"]), cover()
+
+    assert (before.code, f"(shop: {kind}/idle, with right)" in before.stdout) == (1, True)
+    assert (after.code, "1 of 1 pod template " in after.stdout) == (0, True)
+    assert mirrors.pulls == [("n1", f"r.io/app@{OLD}", "right")]
+
+
+def test_a_template_uses_its_service_accounts_secret_unless_it_names_its_own(cluster, mirrors, cover):
+    account = {"metadata": {"name": "jobs", "namespace": "shop"}, "imagePullSecrets": [{"name": "right"}]}
+    jobs = [
+        owner(name, "r.io/app:v1", *own, serviceAccountName="jobs") for name, *own in (["a"], ["b", "wrong"])
+    ]
+    cluster.set(serviceaccounts=[account], cronjobs=jobs)
+    mirrors.rows = [row("r.io/app:v1")]
+
+    images = json.loads(cover(flags=["--json"]).stdout)["images"]
+
+    assert [(one["templates"], one["is_covered"]) for one in images] == [
+        (["cronjob/a"], True),
+        (["cronjob/b"], False),
+    ]
+
+
+def test_templates_that_start_no_more_pods_and_the_mirrors_own_do_not_count(cluster, mirrors, cover):
+    cluster.set(
+        jobs=[owner("done", "r.io/gone:v1", status={"conditions": [{"type": "Complete", "status": "True"}]})],
+        replicasets=[owner("past", "r.io/gone:v1", owners=[{"controller": True}])],
+        daemonsets=[owner("mirror", "mirror:new")],
+    )
+
+    assert json.loads(cover(flags=["--json"]).stdout)["images"] == []
+
+
+def test_an_image_that_no_node_has_gets_the_command_that_pulls_it(cluster, mirrors, cover):
+    cluster.set(cronjobs=[owner("yearly", "r.io/app:v1", "other", "right"), owner("open", "nginx")])
+
+    result = cover()
+
+    assert result.code == 1
+    assert "`kubectl spegel-gossip prefetch r.io/app:v1 --secret shop/right`" in result.stdout
+    assert "`kubectl spegel-gossip prefetch docker.io/library/nginx:latest`" in result.stdout
+
+
+def test_the_promise_names_the_nodes_that_it_leaves_out(cluster, mirrors, cover):
+    mirrors.rows, mirrors.catalog["members"] = [row("r.io/app:v1", "")], 3
+    nodes = [node("n1"), node("n2"), node("bare", labels={"pool": "gpu"}), node("down", is_ready=False)]
+    cluster.set(nodes=[*nodes, node("unit", labels={"spegel-gossip/systemd": "true"})])
+    pods = [pod(name, "r.io/app:v1", node=name) for name in ("n1", "down", "unit")]
+
+    result = cover(*pods)
+
+    assert (result.code, result.stdout.startswith("3 of 3 pods")) == (0, True)
+    assert "leaves out any pod that starts on bare and down" in result.stdout
+
+    cluster.set(
+        deployments=[owner("gpu", "r.io/app:v1", nodeSelector={"pool": "gpu"}), owner("any", "r.io/app:v1")]
+    )
+    result = cover(*pods, pod("stuck", "r.io/app:v1", node="bare"))
+
+    assert (result.code, "3 of 4 pods and 1 of 2 pod templates" in result.stdout) == (1, True)
+    assert "no mirror is ready on bare" in result.stdout
+    assert "(shop: deployment/gpu and stuck)" in result.stdout
+
+
+def test_a_pods_node_is_left_out_even_if_the_operator_may_not_list_nodes(cluster, mirrors, cover):
+    cluster.set(rights=[["pods", ""]])
+    mirrors.rows = [row("r.io/app:v1", "")]
+
+    result = cover(pod("stuck", "r.io/app:v1", node="bare"), flags=["--json"])
+
+    report = json.loads(result.stdout)
+    assert (result.code, report["nodes_left_out"], "cronjobs" in report["unread"]) == (1, ["bare"], True)
+
+
+def in_doubt(name):
+    return row(name, "unreachable") | {"cover": "unknown", "reachable_cover": "covered"}
+
+
+@pytest.mark.parametrize(
+    ("catalog", "reasons"),
+    [
+        ({"unreachable": {"n2": ""}}, ["cover is unknown: the peer port fails on n2"] * 2),
+        ({"members": 1}, ["cover is unknown: the mirror that was asked sees 1 of 2 mirrors"] * 2),
+        ({"missing": {"n2": ""}}, ["", "cover is unknown: no list of images from n2"]),
+    ],
+)
+def test_what_the_mirror_could_not_see_is_unknown(mirrors, cover, catalog, reasons):
+    mirrors.catalog |= catalog
+    mirrors.rows = [in_doubt("r.io/app:v1") if "unreachable" in catalog else row("r.io/app:v1", "")]
+
+    result = cover(pod("api", "r.io/app:v1"), pod("far", "r.io/far:v1", node="n2"), flags=["--json"])
+
+    assert (result.code, [one["reason"] for one in json.loads(result.stdout)["images"]]) == (1, reasons)
+
+
+@pytest.mark.parametrize("member", ["n3", "127.0.0.3:21501"], ids=["dead", "never joined"])
+def test_a_node_that_is_down_is_no_firewall(cluster, mirrors, cover, member):
+    cluster.set(nodes=[node("n1"), node("n2"), node("n3", is_ready=False)])
+    mirrors.rows, mirrors.catalog["unreachable"] = [in_doubt("r.io/app:v1")], {member: ""}
+    lost = mirror_pod("n3")
+    lost["status"]["podIP"] = "127.0.0.3"
+
+    result = cover(pod("api", "r.io/app:v1"), lost)
+
+    assert (result.code, "leaves out any pod that starts on n3" in result.stdout) == (0, True)
 
 
 def test_a_namespace_without_pods_is_no_all_clear(mirrors, plugin):
     result = plugin.run("cover", "-n", "shpo")
 
     assert (result.code, "there is no pod in namespace shpo" in result.stderr) == (1, True)
-
-
-def test_a_cluster_of_the_previous_release_is_told_to_upgrade(mirrors, cover):
-    mirrors.old_nodes = {"n1", "n2"}
-
-    result = cover()
-
-    assert (result.code, "upgrade them" in result.stderr) == (1, True)
