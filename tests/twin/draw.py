@@ -50,6 +50,9 @@ _CHANGES = {
     "pause": 1,
     "loopback dropped": 1,
 }
+_GATEWAYS = {"X-Team": "header", "optional": "address"}
+"""By a node's header or proxy, what lets its pods through a gateway that fails its probes."""
+
 _OLD_ADDRESSES = {
     "refused": 3,
     "dropped": 3,
@@ -76,6 +79,8 @@ def draw(seed, *, is_quick=False, checks_logins=False):
         stories.append(replace(story, steps=tuple(filter(_is_quick, story.steps))) if is_quick else story)
     if not seed % 2 and not any(one.name == "Docker Hub" for one in stories):
         stories.append(_HubDice(f"hub {seed}", is_quick).story())
+    if not seed % 2 and (spares := _GATEWAYS.get(setup.header) or _GATEWAYS.get(setup.proxy)):
+        stories.append(Story((Change("tag moves"), Pull(faults=(Fault(spares=spares),))), access="public"))
     if checks_logins:
         setup, stories = replace(setup, policy="login"), map(dice.with_own_logins, stories)
     return Scenario(tuple(stories), setup)

@@ -324,6 +324,8 @@ def _is_hidden_by_settings(attempt, fault, *, is_slow):
     """Whether the manual excludes an outage because a redirect would lose the registry's settings."""
     story = attempt.story
     has_headers = story.has_headers or attempt.setup.header == "Authorization"
+    if not attempt.is_old and not fault.depends_on_login:
+        return False  # The direct test has every setting.
     if has_headers and story.hosts_file in {"kubespray", "MicroK8s"}:
         return True
     if not (story.has_settings or has_headers) or fault.response in {429, *FIREWALL_FAULTS, *DNS_FAULTS}:
