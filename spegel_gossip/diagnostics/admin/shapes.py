@@ -224,7 +224,7 @@ class HolderShape(TypedDict):
     name: str
     zone: str
     kind: str
-    """`complete` or `partial`."""
+    """`complete`, or `partial` if the node is downloading the blob or lacks a part of the image."""
 
     size: int
     """The content's full size in bytes, even if this node has only a part."""

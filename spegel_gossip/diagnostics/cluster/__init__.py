@@ -9,7 +9,8 @@ collector   serves this node's reports and requests those of other members
 health      merges the members' health checks into one result
 catalog     merges the members' image lists
 cover_count counts the images in use that lack outage cover, for a metric
-recent_pulls groups the members' pulls by image
+whole_images asks a manifest's holders whether they have the whole image
+recent_pulls groups the members' pulls by digest
 rollouts    lists the nodes that pull each image, with their bytes by source
 speed       times this node's pulls, and compares the cluster's by source
 shared_poll lets callers share a poll, and bounds their wait

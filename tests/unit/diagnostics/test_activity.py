@@ -35,7 +35,7 @@ async def test_a_truncated_holder_list_makes_the_node_count_a_lower_bound(
     )
     config = SimpleNamespace(node_name="node-0")
     parts = SimpleNamespace(store=store, lookup=SimpleNamespace(poll_owners=poll_owners), config=config)
-    snapshots = Snapshots(parts, None, started_at=0.0, full_digest=None)
+    snapshots = Snapshots(parts, None, started_at=0.0, full_digest=None, lacking_parts=None)
 
     [image] = (await snapshots.images({}))["images"]
 
@@ -59,7 +59,7 @@ async def test_an_image_size_recovers_from_a_failed_read(autojump_clock) -> None
     )
     config = SimpleNamespace(node_name="node-0")
     parts = SimpleNamespace(store=store, lookup=SimpleNamespace(poll_owners=poll_owners), config=config)
-    snapshots = Snapshots(parts, None, started_at=0.0, full_digest=None)
+    snapshots = Snapshots(parts, None, started_at=0.0, full_digest=None, lacking_parts=None)
     assert (await snapshots.images({}))["images"][0]["size"] == 0
 
     store.open = memory.open
