@@ -14,6 +14,7 @@ from spegel_gossip.diagnostics.cluster.reports import PullerReport, ReportedImag
 from spegel_gossip.diagnostics.cluster.shapes import CatalogShape, ClusterImageShape, ImageTotalsShape
 from spegel_gossip.diagnostics.cover import CoverGap, CoverState, gap_rank
 from spegel_gossip.diagnostics.cover_remedies import remedy_for
+from spegel_gossip.oci.digest import is_short_digest
 from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.reference import Reference, without_transport
 from spegel_gossip.pullpath.hosts.plan import DEFAULT_FOLDER
@@ -28,6 +29,9 @@ MAX_HOLDERS_SHOWN: Final = 3
 MAX_PATTERN_LENGTH: Final = 512
 
 _LACK_OF_COPIES: Final = frozenset({CoverGap.INCOMPLETE, CoverGap.MOVED, CoverGap.PLATFORM})
+
+_WITHOUT_PODS: Final = {CoverGap.LAYOUT_ONLY: CoverGap.NO_GAP, CoverGap.PODS_ONLY: CoverGap.LAYOUT_TAG}
+"""If all members serve image layouts, as in the demo, only their own clients count."""
 
 
 @dataclass(slots=True)
@@ -103,7 +107,8 @@ class _Copies:
 class ClusterCatalog:
     """Merges the members' reports. Memory use depends on the number of distinct images."""
 
-    def __init__(self) -> None:
+    def __init__(self, members: Iterable[str] = ()) -> None:
+        self._may_have_pods = dict.fromkeys(members, True)
         self._images: dict[tuple[str, str], _Copies] = {}
         self._current: dict[tuple[str, str], tuple[int, str]] = {}
         """By repository and tag: the version and the digest of the latest pull from the registry."""
@@ -137,6 +142,7 @@ class ClusterCatalog:
 
     def add_puller(self, report: PullerReport, *, node: str) -> None:
         self._platforms.add(report.platform)
+        self._may_have_pods[node] = bool(report.platform)
         for member in report.unreachable:
             self.unreachable.setdefault(member, f"{node} cannot reach it over TCP")
         if any(report.gaps.values()):
@@ -197,6 +203,8 @@ class ClusterCatalog:
         own, meant = self._images[repository, digest], self._images.get((repository, current), _Copies())
         forecast = meant.names.get(tag) or _Name(CoverGap.UNASSESSED)
         gap = CoverGap.IMPORT if key in self._imported else forecast.gap
+        if gap in _WITHOUT_PODS and not any(self._may_have_pods.values()):
+            gap = _WITHOUT_PODS[gap]
         moved = "" if current == digest else f"tag moved to {current.partition(':')[2][:12]}, which has "
         if not meant.count and gap is not CoverGap.WITHHELD:
             return CoverGap.MOVED if moved else CoverGap.INCOMPLETE, moved + CoverGap.INCOMPLETE.reason
@@ -276,7 +284,7 @@ def _matcher(pattern: str) -> Callable[[ClusterImageShape], bool]:
     pattern = without_transport(pattern).lower()
     wildcard = re.compile(fnmatch.translate(f"*{pattern}*"))
     # Search digests only on request: "db" or "12" occurs in one digest out of five.
-    has_digest = "sha256:" in pattern or "sha512:" in pattern
+    has_digest = "sha256:" in pattern or "sha512:" in pattern or is_short_digest(pattern)
 
     def matches(image: ClusterImageShape) -> bool:
         name, digest = image["name"].lower().partition("@")[0], image["digest"]

@@ -1,4 +1,4 @@
-"""In the demo's cluster, `images` tells what `spegel-gossip pull` and what a pod would get in an outage."""
+"""In the demo's cluster, `images` tells what `spegel-gossip pull` would get in an outage."""
 
 import json
 import random
@@ -36,7 +36,7 @@ def resolves(node, image, agent):
         return connection.getresponse().status == 200
 
 
-def test_a_registry_that_no_probe_has_reached_gives_pods_no_cover_and_gets_no_all_clear(cluster):
+def test_a_registry_that_no_probe_has_reached_leaves_the_clients_their_cover_and_gets_no_all_clear(cluster):
     registry, (holder, other) = cluster.registry, cluster.nodes.values()
     registry.folder.mkdir()
     names = [TagName.make(str(registry.addresses.registry), "team/app", tag) for tag in ("latest", "v1")]
@@ -47,7 +47,7 @@ def test_a_registry_that_no_probe_has_reached_gives_pods_no_cover_and_gets_no_al
         cluster.start(
             node,
             [] if node is registry else [holder],
-            flags=[f"--tag-policy=:latest$={'cluster' if node is registry else 'fresh:1ms'}"],
+            flags=[] if node is registry else ["--tag-policy=:latest$=fresh:1ms"],
         )
     for node in (registry, holder, other):
         wait_until(lambda n=node: trio.run(n.query, "/status"), what=node.name)
@@ -58,7 +58,7 @@ def test_a_registry_that_no_probe_has_reached_gives_pods_no_cover_and_gets_no_al
     def causes():
         return [row["cause"] for row in trio.run(other.query, "/cluster/images")["images"]]
 
-    wait_until(lambda: causes() == ["layout-tag", "layout-only"], what="the list", logs=[other.log])
+    wait_until(lambda: causes() == ["layout-tag", ""], what="the list", logs=[other.log])
     trio.run(cluster.stop, registry, signal.SIGKILL)
 
     agents = "curl/8", "containerd/v2.1.4"

@@ -15,7 +15,7 @@ AMD, ARM = held_image(1), held_image(1, platform="linux/arm64")
 
 def rows(*inventories, wanted=1, filters=(), pullers=(), is_partial=False):
     """Return the catalog of a cluster. Each inventory lists the images of one node."""
-    catalog = ClusterCatalog()
+    catalog = ClusterCatalog(f"n{number}" for number in range(len(inventories)))
     for number, puller in enumerate(pullers):
         catalog.add_puller(puller, node=f"n{number}")
     for number, images in enumerate(inventories):
@@ -77,6 +77,7 @@ TAGGED, UNTAGGED = held_image(1, "v1"), held_image(2, "")
         pytest.param("docker://registry.example", [TAGGED, UNTAGGED], id="a transport is ignored"),
         pytest.param("000", [], id="a digest is not searched for plain text"),
         pytest.param(f"app-1@{TAGGED.digest}", [TAGGED], id="a digest is searched on request"),
+        pytest.param(TAGGED.digest[-12:], [TAGGED], id="twelve digits are a digest"),
         pytest.param("[", [], id="a broken wildcard is plain text"),
     ],
 )
@@ -85,6 +86,19 @@ def test_a_pattern_selects_the_images_whose_name_contains_it(pattern, found):
 
     assert [row["digest"] for row in selected["images"]] == [image.digest for image in found]
     assert selected["total"] == len(found)
+
+
+@pytest.mark.parametrize(
+    ("platforms", "covers"),
+    [(["", ""], ["covered", "none"]), (["", "linux/amd64"], ["partial"] * 2), ([""], ["partial"] * 2)],
+    ids=["only layouts", "a node with pods", "a silent node"],
+)
+def test_pods_do_not_count_in_a_cluster_of_layouts(platforms, covers):
+    images = [replace(AMD, gap="layout-only"), replace(held_image(2), gap="pods-only")]
+
+    listed = rows(images, [], pullers=map(PullerReport, platforms))
+
+    assert [row["cover"] for row in listed] == covers
 
 
 NEW = held_image(2).digest
