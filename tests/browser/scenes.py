@@ -113,7 +113,11 @@ async def start_members(scene: str, cluster: ReportingMembers) -> None:
             registries_down=("registry.example",),
             pulls=(
                 PullProgress(
-                    HOSTILE_NAME, "stalled", 9 * MB, (SourceProgress(HOSTILE_NAME, MB, 0, is_active=True),)
+                    HOSTILE_NAME,
+                    "stalled",
+                    9 * MB,
+                    (SourceProgress(HOSTILE_NAME, MB, 0, is_active=True),),
+                    digest=DIGEST,
                 ),
             ),
         )
@@ -134,7 +138,7 @@ async def roll_out(cluster: ReportingMembers, scene: str) -> None:
     began_at = time.monotonic()
     findings = WARNINGS if scene == "warned" else ()
     finished = [
-        replace(FINISHED, image=f"registry.example/old:v{n + 1}")
+        replace(FINISHED, image=f"registry.example/old:v{n + 1}", digest=f"sha256:{n:02x}{'0d' * 31}")
         for n in range(12 if scene == "thousand" else 1)
     ]
     while True:

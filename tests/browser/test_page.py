@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from browser.page import find_holders, pull_rows
 from browser.relay import Relay
-from browser.rollouts import pull_rows
 from browser.scenes import HOSTILE_NAME, LONG_NAME
 from browser.webdriver import ENTER, TAB, Browser, chromium
 from lab.ports import free_port
@@ -78,16 +78,6 @@ class Stage:
         self.wait_for("members", "alive")
         self.wait_for("healthy", " of ")
         self.wait_for("image-note", "in use")
-
-    def type(self, id_: str, text: str) -> None:
-        self.browser.run(
-            f"const box = document.getElementById({id_!r}); box.value = {text!r};"
-            "box.dispatchEvent(new Event('input'))"
-        )
-
-    def find_holders(self, key: str) -> None:
-        self.type("key", key)
-        self.browser.run("document.getElementById('lookup').requestSubmit()")
 
     def answers(self) -> bool:
         try:
@@ -184,8 +174,8 @@ def test_the_keyboards_focus_stays_on_a_roll_out_that_makes_progress(stage: Stag
 CHANGE_AROUND_THE_FOCUS = """
 const problem = (check, title) => ({check, title, level: "warn", summary: "seen", remedy: "r",
   link: "#" + check, about: [], nodes: ["a", "b", "c", "d", "e"]});
-const rollout = (image, state) => ({image, digest: "", age_s: 0, nodes: 1, done: 0, seconds: null,
-  upstream: state.length, peers: 0,
+const rollout = (image, state) => ({image, names: [image], digest: "", age_s: 0, nodes: 1, done: 0,
+  seconds: null, upstream: state.length, peers: 0,
   tree: [{name: "a", state, received: 1, total: 2, seconds: null, links: []}]});
 const draw = (findings, rollouts) => showCluster({rollouts, peers: 0, upstream: 0, registries_down: {},
   registries_failing: {}, probe_age_s: null,
@@ -216,6 +206,43 @@ def test_a_control_keeps_the_focus_when_the_page_changes_around_it(stage, contro
     stage.show("empty")
 
     assert stage.browser.run(CHANGE_AROUND_THE_FOCUS % (states, control)) == [True, True, True]
+
+
+DRAW_ROLL_OUTS = """
+const cluster = await getJson("cluster");
+cluster.rollouts = %s.map(image => ({image, names: [image], digest: "sha256:" + image[0], age_s: 0, nodes: 1,
+  done: 0, seconds: null, upstream: 1, peers: 0, tree: []}));
+const ask = getJson;
+getJson = (name, query) => name === "cluster" ? cluster : ask(name, query);
+await refreshCluster();
+"""
+"""Makes the node's answers list roll-outs with some names. A name's first letter is its digest."""
+
+
+def focused(stage: Stage) -> str:
+    return stage.browser.run("return document.activeElement.innerText").splitlines()[0]
+
+
+@pytest.mark.parametrize(
+    ("names", "heir"),
+    [
+        (["new:v1", "a:v1", "b:v1", "c:v1"], "b:v1"),
+        (["a:v1", "c:v1"], "c:v1"),
+        (["a:v1"], "a:v1"),
+        ([], "Roll-outs"),
+    ],
+    ids=["it gets its tag", "it leaves", "the last ones leave", "all leave"],
+)
+def test_the_focus_stays_among_the_roll_outs_when_the_focused_one_changes(stage, names, heir):
+    stage.show("empty")
+    stage.browser.run(DRAW_ROLL_OUTS % ["a:v1", "b@sha256:b", "c:v1"])
+    stage.browser.press(TAB)
+    stage.browser.press(TAB)
+    assert focused(stage) == "b@sha256:b"
+
+    stage.browser.run(DRAW_ROLL_OUTS % names)
+
+    assert focused(stage) == heir
 
 
 def test_a_members_latency_is_labelled(stage: Stage) -> None:
@@ -279,6 +306,13 @@ def test_problems_of_other_nodes_come_first_and_names_stay_text(stage: Stage) ->
     assert headings[6:9] == ["Problems (2)", "Roll-outs", "Is it faster?"]
 
 
+SCROLL_TO_THE_END = """
+scrollTo(0, document.documentElement.scrollHeight);
+const banner = by("away");
+return [scrollY, banner.getBoundingClientRect().top, document.elementFromPoint(99, 20) === banner];
+"""
+
+
 @pytest.mark.parametrize("end", [signal.SIGKILL, signal.SIGSTOP])
 def test_a_node_that_is_killed_or_frozen_is_not_shown_as_ready(stage: Stage, end: signal.Signals) -> None:
     stage.show("empty")
@@ -291,6 +325,9 @@ def test_a_node_that_is_killed_or_frozen_is_not_shown_as_ready(stage: Stage, end
     assert stage.text("verdict") == "no response"
     assert "has not responded since" in stage.text("away")
     stage.picture(f"gone-{end.name.lower()}")
+    stage.browser.emulate(width=390, height=500)
+    scrolled, top, is_on_top = stage.browser.run(SCROLL_TO_THE_END)
+    assert (scrolled > 500, top, is_on_top) == (True, 0, True)
     if end is signal.SIGSTOP:
         stage.process.send_signal(signal.SIGCONT)
     else:
@@ -331,7 +368,7 @@ def test_a_page_without_its_node_keeps_the_time_and_explains_errors(stage: Stage
     banner = stage.text("away")
 
     stage.browser.run(SWITCH_TABS)
-    stage.find_holders("nginx")
+    find_holders(stage.browser, "nginx")
 
     assert stage.text("away") == banner
     stage.wait_for("found", "the node did not respond")
@@ -340,7 +377,7 @@ def test_a_page_without_its_node_keeps_the_time_and_explains_errors(stage: Stage
 def test_the_holders_are_dated_and_follow_the_cluster(stage: Stage) -> None:
     stage.show("empty")
 
-    stage.find_holders("nginx")
+    find_holders(stage.browser, "nginx")
 
     stage.wait_for("found", "node-1")
     assert stage.text("found-at").startswith("Checked at ")
@@ -353,9 +390,11 @@ def test_a_closed_roll_out_stays_closed_and_every_roll_out_can_be_shown(stage: S
     stage.browser.run("document.querySelector('#rollouts summary').click()")
     assert stage.text("more-rollouts") == "Show 7 more roll-outs"
 
-    stage.browser.run("by('more-rollouts').click()")
+    stage.browser.run("by('more-rollouts').focus()")
+    stage.browser.press(ENTER)
 
-    stage.wait_for("rollouts", "old:v9")
+    stage.wait_for("rollouts", "old:v12")
+    assert focused(stage) == "registry.example/old:v6"
     opened = stage.browser.run(
         "return [...document.querySelectorAll('#rollouts details')].map(one => one.open)"
     )
@@ -411,13 +450,13 @@ def test_every_image_without_cover_is_found_and_no_filter_changes_the_tiles(stag
     assert stage.text("images").count("single copy, on node-2") == 2
     stage.picture("gaps-second-page")
 
-    stage.type("kind", "uncovered")
+    stage.browser.type("kind", "uncovered")
     stage.wait_for("range", "1 to 25 of 30 matching images")
     assert verdicts() == ["no cover"] * 25
     assert stage.text("images").count("Remedy: ") == 25
     stage.browser.run("by('in-use').click()")
     stage.wait_for("range", "1 to 15 of 15 matching images")
-    stage.type("pattern", "at risk")
+    stage.browser.type("pattern", "at risk")
     stage.wait_for("images", "No image matches the filter.")
     assert {id_: stage.text(id_) for id_ in tiles} == tiles
 
@@ -428,15 +467,15 @@ def test_filters_find_one_of_a_thousand_members_and_ten_thousand_images(stage: S
 
     stage.wait_for("images", "1 of 2 copies")
     assert stage.text("range") == "1 to 25 of 10,000 images"
-    stage.type("limit", "500")
+    stage.browser.type("limit", "500")
     stage.wait_for("range", "1 to 500 of")
     stage.browser.run("for (let page = 0; page < 30; page++) by('next').click()")
     stage.wait_for("range", "9,501 to 10,000 of")
 
-    stage.type("filter", "NODE-999")
-    stage.type("pattern", "APP-7777")
+    stage.browser.type("filter", "NODE-999")
+    stage.browser.type("pattern", "APP-7777")
 
     assert stage.text("rows").startswith("node-999")
     stage.wait_for("images", "app-7777:v1")
-    stage.type("filter", "no such node")
+    stage.browser.type("filter", "no such node")
     assert stage.text("rows-more") == "No member matches the filter."

@@ -5,20 +5,22 @@
 
 import os
 import re
+import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
 
+from browser.page import pull_rows, rollout_titles
 from browser.relay import Relay
-from browser.rollouts import pull_rows
 from browser.webdriver import chromium
 from lab import images, kubelet
 from lab.absent import not_run
 from lab.cluster import Lab, missing_for_lab
 from lab.containerd import OLDEST
+from lab.front import Front
 from lab.images import MIB
 from lab.page import forwarded_page
 from lab.process import wait_until
@@ -145,6 +147,34 @@ def roll_out(lab, page, reference):
     assert page.run('return document.querySelector(".rollout details").open'), "it collapsed as it finished"
 
 
+def pull_several_tags(lab, page):
+    """One node pulls a tag that does not exist, and then two tags at once, whose last layers wait."""
+    node, resumed = lab.nodes[0], threading.Event()
+    pushed = {f"v{size}": images.image(5530 + size, [MIB, size * MIB]) for size in (2, 3)}
+    names = [lab.registry.push(image, "shop/jobs", tag) for tag, image in pushed.items()]
+
+    def stall(request):
+        if request.path.rpartition("/")[2] in {image.blobs[-1].digest for image in pushed.values()}:
+            resumed.wait()
+
+    def shown():
+        titles = [title for title in rollout_titles(page) if "shop/jobs" in title]
+        return {title: row["progress"] for title in titles for row in pull_rows(page, title)}
+
+    def has_progress():
+        progress = sorted(re.match(r"\d+ % of \S+ MB|", one)[0] for one in shown().values())
+        return progress == ["25 % of 4.2 MB", "33 % of 3.1 MB"]
+
+    assert not kubelet.pull(node, names[0].replace(":v2", ":typo")).image_id
+    with closing(Front(lab.registry)) as front, front.intercepting(stall), ExitStack() as stack:
+        stack.callback(resumed.set)
+        pulls = [stack.enter_context(kubelet.pulling(node, name)) for name in names]
+        wait_until(has_progress, what="two roll-outs with their sizes and bytes")
+        resumed.set()
+        assert all(kubelet.outcome_of(pull).image_id for pull in pulls)
+    wait_until(lambda: sorted(shown()) == names, what="both roll-outs to get their tags")
+
+
 def test_the_page_shows_what_happened_on_the_wire(lab, relay, page):
     wait_for(page, "speed", "Speed is unknown")
     lab.registry.namespace.limit_bandwidth(100)
@@ -166,6 +196,8 @@ def test_the_page_shows_what_happened_on_the_wire(lab, relay, page):
     for node in lab.nodes:
         # The interface also counts headers, gossip and pieces that arrived twice.
         assert rows[node.name]["sent"] <= node.namespace.bytes_sent() - before[node.name], node.name
+
+    pull_several_tags(lab, page)
 
     victim = max(
         lab.nodes[:-1],

@@ -55,6 +55,12 @@ class Browser:
         """Return the visible text of an element."""
         return str(self.run(f"return document.getElementById({id_!r}).innerText"))
 
+    def type(self, id_: str, text: str) -> None:
+        self.run(
+            f"const box = document.getElementById({id_!r}); box.value = {text!r};"
+            "box.dispatchEvent(new Event('input'))"
+        )
+
     def emulate(self, *, width: int, height: int = 900, is_dark: bool = False) -> None:
         """Emulate a screen size and colour scheme."""
         screen = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600}

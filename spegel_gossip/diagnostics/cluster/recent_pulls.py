@@ -1,6 +1,7 @@
-"""Groups the members' recent pulls by name and digest, within a budget, for the status page's roll-outs."""
+"""Groups the members' recent pulls by digest, within a budget, for the status page's roll-outs."""
 
 import math
+import re
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -14,8 +15,11 @@ _ENTRY_BYTES: Final = 100
 _IMAGE_BYTES: Final = 500
 """About what Python needs for a node's entry, and for an image's, apart from the encoded pulls."""
 
+MAX_NAMES: Final = 8
+"""At the limit, a roll-out omits the names that sort last."""
+
 type ImageKey = tuple[str, str]
-"""An image's name and digest. The digest is empty for the pulls whose nodes do not know it."""
+"""An image's repository and digest."""
 
 
 @dataclass(slots=True)
@@ -24,6 +28,9 @@ class _Image:
     """Each node's pull, encoded, which takes a fifth of the memory."""
 
     witnessed: dict[str, PullProgress] = field(default_factory=dict)
+    tags: list[str] = field(default_factory=list)
+    """The pulls' names that have a tag, sorted."""
+
     size: int = _IMAGE_BYTES
     rank: tuple[int, float] = (3, math.inf)
     """The best `_rank` of the pulls."""
@@ -34,6 +41,15 @@ def _rank(pull: PullProgress) -> tuple[int, float]:
     if pull.state == "warm":
         return 3, math.inf
     return {"pulling": 0, "stalled": 1}.get(pull.state, 2), pull.age_ms
+
+
+def _importance(pull: PullProgress) -> tuple[bool, bool, int]:
+    """Choose among a node's pulls of one digest, such as those of two tags."""
+    return pull.state != "warm", pull.state != "done", pull.received
+
+
+def _decode(data: bytes) -> PullProgress:
+    return decode_untrusted(data, PullProgress, what="pull")
 
 
 class RecentPulls:
@@ -53,7 +69,9 @@ class RecentPulls:
         for pull in report.pulls:
             data = encode(pull)
             if (image := self._entry_for(pull, len(data))) is not None:
-                image.own[node], image.rank = data, min(image.rank, _rank(pull))
+                if node not in image.own or _importance(pull) > _importance(_decode(image.own[node])):
+                    image.own[node] = data
+                image.rank = min(image.rank, _rank(pull))
         for name, pull in report.witnessed_pulls:
             if (image := self._entry_for(pull, 5 * len(encode(pull)))) is not None:
                 copies = pull, image.witnessed.get(name, pull)
@@ -71,16 +89,17 @@ class RecentPulls:
     def of(self, key: ImageKey) -> dict[str, PullProgress]:
         """Return each node's pull of an image. A node's own report replaces a witness's."""
         image = self._images[key]
-        own = {node: decode_untrusted(data, PullProgress, what="pull") for node, data in image.own.items()}
-        return image.witnessed | own
+        return image.witnessed | {node: _decode(data) for node, data in image.own.items()}
 
-    def without_digest(self, name: str) -> set[str]:
-        """Return the nodes that pull a name without knowing its digest."""
-        image = self._images.get((name, ""), _Image())
-        return {*image.own, *image.witnessed}
+    def names_of(self, key: ImageKey) -> list[str]:
+        """Return the names with a tag under which nodes pull an image, or else its name by digest."""
+        return self._images[key].tags or ["@".join(key)]
 
     def _entry_for(self, pull: PullProgress, size: int) -> _Image | None:
-        key = pull.image, pull.digest
+        if not pull.digest:
+            return None
+        repository = re.sub(r"(:[^/:@]*)?(@[^/@]*)?$", "", pull.image, count=1)
+        key = repository, pull.digest
         if pull.state != "warm":
             self._pulled.add(hash(key))
         if hash(key) in self._dropped:
@@ -89,6 +108,8 @@ class RecentPulls:
             self._images[key] = _Image()
             self._size += _IMAGE_BYTES
         image = self._images[key]
+        if pull.image.startswith(f"{repository}:"):
+            image.tags = sorted({*image.tags, pull.image})[:MAX_NAMES]
         image.size += size + _ENTRY_BYTES
         self._size += size + _ENTRY_BYTES
         return image

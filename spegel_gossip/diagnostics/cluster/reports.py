@@ -61,10 +61,10 @@ class PullProgress(WireStruct, frozen=True):
     """Whether most of the bytes in `links` arrived before the pull, for a warm image or a spare."""
 
     digest: str = ""
-    """Empty if the node cannot tell yet which image the name means, or runs 0.19.0."""
+    """Only releases before 0.21.0 report a pull without its digest. Such a pull is not shown."""
 
     is_size_known: bool = True
-    """If false, `total` is a lower bound, and `links` may lack downloads."""
+    """If false, `total` is a lower bound."""
 
     @property
     def received(self) -> int:

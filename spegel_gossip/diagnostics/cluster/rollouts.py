@@ -47,27 +47,33 @@ class Rollouts:
         self._unbuilt = pulls.images()[::-1]
         self._built: list[RolloutShape] = []
         self.count = pulls.count
+        self.digests = {digest for _, digest in self._unbuilt}
 
     async def first(self, count: int) -> list[RolloutShape]:
         while self._unbuilt and len(self._built) < count:
-            name, _ = key = self._unbuilt.pop()
-            unknown = self._silent | self._pulls.without_digest(name)
-            self._built.append(rollout(*key, self._pulls.of(key), live=self._live, unknown=unknown))
+            _, digest = key = self._unbuilt.pop()
+            names, pulls = self._pulls.names_of(key), self._pulls.of(key)
+            self._built.append(rollout(names, digest, pulls, live=self._live, silent=self._silent))
             await trio.lowlevel.checkpoint()
         return self._built[:count]
 
 
 def rollout(
-    image: str, digest: str, pulls: Mapping[str, PullProgress], *, live: Container[str], unknown: Set[str]
+    names: list[str],
+    digest: str,
+    pulls: Mapping[str, PullProgress],
+    *,
+    live: Container[str],
+    silent: Set[str],
 ) -> RolloutShape:
-    """Describe the pulls of an image, which are keyed by node name. The `unknown` nodes may pull it too."""
+    """Describe the pulls of an image, which are keyed by node name. The `silent` nodes may pull it too."""
     sent: Counter[str] = Counter()
     for pull in pulls.values():
         sent.update({link.source: link.received for link in pull.links})
     slow = _outliers(pulls)
 
     def row(name: str) -> TreeNodeShape:
-        pull = pulls.get(name, PullProgress(image, "source", 0, ()))
+        pull = pulls.get(name, PullProgress("", "source", 0, ()))
         links = sorted(pull.links, key=lambda link: -link.received)
         return {
             "name": name,
@@ -111,12 +117,12 @@ def rollout(
         senders.insert(0, REGISTRY)
     states = Counter(pull.state for pull in pulls.values())
     begun = [pull for pull in pulls.values() if pull.state != "warm"]
-    unmeasured = [pull for pull in begun if not (pull.is_size_known or pull.digest)]
     return {
-        "image": image,
+        "image": names[0],
+        "names": names,
         "digest": digest,
         "age_s": min((pull.age_ms for pull in begun), default=0) / 1000,
-        "uncounted": len(unknown - pulls.keys()) + len(unmeasured),
+        "uncounted": len(silent - pulls.keys()),
         "nodes": len(pulls),
         "done": states["done"],
         "warm": states["warm"],

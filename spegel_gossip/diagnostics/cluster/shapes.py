@@ -179,7 +179,7 @@ class ClusterImageShape(TypedDict):
     """Whether only one node has the image for some platform, so that its cover ends with that node."""
 
     moved_to: str
-    """The digest that the tag means now, if that is not `digest`. `cover` is then that of the new image."""
+    """The digest to which the cluster resolves the tag, if not `digest`. `cover` is then that image's."""
 
 
 class CatalogShape(TypedDict):
@@ -253,7 +253,7 @@ class TreeNodeShape(TypedDict):
 
     total: int
     total_known: bool
-    """If false, `total` and `received` are lower bounds."""
+    """False until the node has requested a layer. `total` is then a lower bound."""
 
     sent: int
     """The bytes that the roll-out's nodes received from this one."""
@@ -274,17 +274,20 @@ class TreeNodeShape(TypedDict):
 
 
 class RolloutShape(TypedDict):
-    """The recent pulls of one name and digest."""
+    """The recent pulls of one digest from one repository."""
 
     image: str
-    digest: str
-    """Empty for the nodes that cannot tell yet which digest they pull, or that run 0.19.0."""
+    """The first of `names`."""
 
+    names: list[str]
+    """Up to eight tagged names that nodes have pulled, or the name by digest while no tag is known."""
+
+    digest: str
     age_s: float
     """The time since the latest pull began."""
 
     uncounted: int
-    """The number of nodes that the totals may lack, because they sent no report or know no digest yet."""
+    """The number of nodes that the totals may lack, because they sent no report."""
 
     nodes: int
     """Number of nodes that are pulling the image, have pulled it, or have unpacked it in advance."""
@@ -340,7 +343,7 @@ class OverviewShape(TypedDict):
     """The time since a registry last answered a probe, or null if none has. Only pulls cause probes."""
 
     rollouts: list[RolloutShape]
-    """The recent pulls in the cluster, grouped by name and digest. `?rollouts=N` asks for more than six."""
+    """The recent pulls in the cluster, grouped by digest. `?rollouts=N` asks for more than six."""
 
     more: int
     """Number of images omitted from `rollouts`."""

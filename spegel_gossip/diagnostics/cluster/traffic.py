@@ -156,9 +156,9 @@ class Traffic(LedgerListener):
             self._witness(NodeTraffic(*astuple(update)[:-1]))
             for (node, _), known in self._witnessed_pulls.items():
                 known.is_forgotten |= node == update.node
-            # A pull without bytes adds nothing to a roll-out, and may be only a name that does not exist.
+            # A pull without bytes adds nothing to a roll-out. A running pull may still change its name.
             for pull in (pull for pull in update.pulls if pull.links):
-                self._witnessed_pulls[update.node, pull.image] = _WitnessedPull(pull, trio.current_time())
+                self._witnessed_pulls[update.node, pull.digest] = _WitnessedPull(pull, trio.current_time())
         await exchange.respond(200, sealed=True)
 
     async def run(self, client: PeerClient, other_members: Callable[[], Sequence[Peer]]) -> None:

@@ -7,7 +7,7 @@ the verdict on speed and the gaps in cover. A poll that runs out of time returns
 
 import re
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -136,9 +136,18 @@ class ClusterView:
         return catalog
 
     async def full_digest(self, short: str) -> str:
-        """Return the digest of the image that a table prints as `short`."""
-        digests = {image["digest"] for image in (await self._catalog.get())["images"]}
-        found = [one for one in digests if one.startswith(short) or one.partition(":")[2].startswith(short)]
+        """Return the digest of the image or the roll-out that is printed as `short`."""
+
+        def matching(digests: Iterable[str]) -> list[str]:
+            return [
+                one for one in digests if one.startswith(short) or one.partition(":")[2].startswith(short)
+            ]
+
+        images = (await self._catalog.get())["images"]
+        found = matching({image[key] for image in images for key in ("digest", "moved_to")})
+        if not found:
+            _, rollouts = await self._overview.get()
+            found = matching(rollouts.digests)
         if len(found) != 1:
             subject = "several images have" if found else "no listed image has"
             raise ArgumentError(f"{subject} a digest that begins with {short}: give the whole digest")
@@ -263,7 +272,7 @@ class ClusterView:
 
     async def _poll_images(self, deadline: float, node: str | None = None) -> CatalogShape:
         peers = [Peer.of(detail) for detail in self._live() if node in {None, detail.member.name}]
-        catalog = ClusterCatalog()
+        catalog = ClusterCatalog(detail.member.name for detail in self._live())
 
         def accept(peer: Peer, data: bytes) -> None:
             catalog.add(decode_images_untrusted(data), node=peer.name, zone=peer.zone)

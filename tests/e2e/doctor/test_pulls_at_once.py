@@ -29,7 +29,7 @@ def rows_shown(node, repository):
     rollouts = (
         one for one in node.admin("/cluster", rollouts="99")["rollouts"] if repository in one["image"]
     )
-    return {one["image"]: one["tree"][-1] for one in rollouts}
+    return {name: one["tree"][-1] for one in rollouts for name in one["names"]}
 
 
 def sizes_shown(node, repository):
@@ -111,9 +111,4 @@ def test_tags_with_common_layers_each_appear_and_are_done_when_stored(shared_lab
         return {name: row["total"] for name, row in rows.items() if row["state"] == "done"}
 
     wait_until(lambda: done().keys() == sizes.keys(), what="both roll-outs to be done", logs=[node.log])
-    if common == "digest" and is_staggered:
-        # The blobs that were stored before the second pull began do not count for it.
-        first, second = sizes
-        assert base[0].size <= done()[second] <= done()[first] == sizes[first]
-    else:
-        assert done() == sizes
+    assert done() == sizes

@@ -18,7 +18,7 @@ def pull(seconds=10.0, *, began=1000, state="done", **sources):
 
 
 def build(**pulls):
-    return rollout("app", "", pulls, live=pulls, unknown=set())
+    return rollout(["app"], "d", pulls, live=pulls, silent=set())
 
 
 def slow(shape):
@@ -57,11 +57,15 @@ def test_pulls_with_a_pause_between_them_have_no_common_duration():
     assert build(a=pull(4, began=300), b=pull(4, began=20))["seconds"] is None
 
 
-async def rollouts_of(*, silent=frozenset(), **reports):
+async def shapes_of(*, silent=frozenset(), **reports):
     pulls = RecentPulls()
     for node, own in reports.items():
         pulls.add(node, StatusReport(pulls=tuple(own)))
-    shapes = await Rollouts(pulls, live=reports, silent=silent).first(9)
+    return await Rollouts(pulls, live=reports, silent=silent).first(9)
+
+
+async def rollouts_of(**reports):
+    shapes = await shapes_of(**reports)
     return [(one["digest"], one["done"], one["nodes"], one["uncounted"]) for one in shapes]
 
 
@@ -71,10 +75,25 @@ async def test_a_tag_that_has_moved_has_a_roll_out_for_each_digest():
     assert await rollouts_of(a=[old, new], b=[old], c=[old]) == [("new", 1, 1, 0), ("old", 3, 3, 0)]
 
 
-async def test_totals_say_how_many_nodes_they_may_lack():
+async def test_a_digest_has_one_roll_out_in_each_repository_whatever_its_names():
+    def named(name, **sources):
+        return replace(pull(**sources), image=f"r:5000/{name}", digest="sha256:d")
+
+    shapes = await shapes_of(
+        a=[named("app:v2", registry=1000), named("app:v1", registry=10)],
+        b=[named("app@sha256:d"), named("other@sha256:d")],
+    )
+
+    assert [(one["names"], one["nodes"], one["upstream"]) for one in shapes] == [
+        (["r:5000/app:v1", "r:5000/app:v2"], 2, 1000),
+        (["r:5000/other@sha256:d"], 1, 0),
+    ]
+
+
+async def test_a_pull_without_a_digest_is_not_shown_and_silent_nodes_are_counted():
     known, unknown = replace(pull(), digest="d"), PullProgress("app", "pulling", 0, (), is_size_known=False)
 
-    assert await rollouts_of(a=[known], b=[unknown], silent={"c"}) == [("", 0, 1, 2), ("d", 1, 1, 2)]
+    assert await rollouts_of(a=[known], b=[unknown], silent={"c"}) == [("d", 1, 1, 1)]
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Reads a roll-out from the status page."""
+"""Reads and operates the status page."""
 
 import json
 from typing import Any
@@ -21,3 +21,12 @@ return [...rollout?.querySelectorAll(".row") ?? []].map((row) => ({
 def pull_rows(browser: Browser, image: str) -> list[dict[str, Any]]:
     """Return each node's row. `sources` are the parts of its bar, which is `filled` per cent full."""
     return list(browser.run(ROWS % json.dumps(image)))
+
+
+def rollout_titles(browser: Browser) -> list[str]:
+    return list(browser.run('return [...document.querySelectorAll(".rollout h3")].map(one => one.innerText)'))
+
+
+def find_holders(browser: Browser, key: str) -> None:
+    browser.type("key", key)
+    browser.run("document.getElementById('lookup').requestSubmit()")
