@@ -6,6 +6,7 @@ import tomllib
 from itertools import batched
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from lab.line_edits import EDITS, EDITS_THAT_NEED_A_REPAIR, edit
@@ -19,11 +20,14 @@ from spegel_gossip.pullpath.hosts.document import (
     is_created_by_mirror,
     remove_mirror,
 )
+from spegel_gossip.pullpath.hosts.modes import mode_note
 
 MIRROR = "http://127.0.0.1:21500"
 # Unlike the mirror's own key, an Ed25519 key gives the same certificate in every run.
-IDENTITY = SelfSigned(Ed25519PrivateKey.from_private_bytes(bytes(32)), "mirror", addresses=["127.0.0.1"])
-PEM = IDENTITY.certificate + IDENTITY.key
+SIGNER = Ed25519PrivateKey.from_private_bytes(bytes(32))
+CLIENT, SERVER = SelfSigned(SIGNER, "client"), SelfSigned(SIGNER, "mirror", addresses=["127.0.0.1"])
+KEY = SelfSigned(ec.derive_private_key(1, ec.SECP256R1()), "client").key
+PEM = CLIENT.certificate + KEY + SERVER.certificate
 
 CACHE = '[host."https://cache.test/v2"]\n  capabilities = ["pull", "resolve"]\n'
 FILES = [
@@ -38,7 +42,9 @@ FOLLOWING_SETTING = re.compile(r"<<< spegel-gossip\s*(?:#.*\s*)*+[a-z]")
 
 
 def added(text, certificate=PEM, **wishes):
-    wanted = WantedMirror(mirror=MIRROR, certificate=certificate, folder="r.test", **wishes)
+    wanted = WantedMirror(
+        mirror=MIRROR, certificate=certificate, folder="r.test", mode_note=mode_note(), **wishes
+    )
     return add_mirror(text.encode(), wanted, {}, is_new_folder=False).decode()
 
 
@@ -65,7 +71,10 @@ def assert_as_with_no_mirror(alone, beside, *, needs_repair=False):
     if not (needs_repair or FOLLOWING_SETTING.search(beside)):
         assert settings(beside) == expected, beside
         if 'CA="hosts.toml"' in beside.replace(" ", "") and "#CA" not in beside:
-            assert certificate_in(beside.encode()) == PEM
+            # Removing duplicate lines costs the second certificate. containerd then skips the mirror.
+            is_deduplicated = beside.count("BEGIN CERTIFICATE") == beside.count("END CERTIFICATE") == 1
+            expected_pem = CLIENT.certificate + KEY if is_deduplicated else PEM
+            assert certificate_in(beside.encode()).startswith(expected_pem)
     assert settings(removed(beside)) == expected, beside
     assert not re.search("127.0.0.1|spegel|PEM|---", removed(beside))
     repaired = added(beside)
@@ -86,14 +95,18 @@ def test_a_script_has_the_same_result_as_with_no_mirror(command, tmp_path):
         assert_as_with_no_mirror(alone, beside, needs_repair=command in EDITS_THAT_NEED_A_REPAIR)
 
 
-def test_no_markers_hash_matches_a_pattern_for_the_key_ca():
+@pytest.mark.parametrize("certificate", ["", PEM], ids=["in clear", "with TLS"])
+def test_no_markers_hash_matches_a_pattern_for_the_key_ca(certificate):
     for port in range(21500, 21700):
-        wanted = WantedMirror(mirror=f"http://127.0.0.1:{port}", certificate=PEM)
+        wanted = WantedMirror(
+            mirror=f"http://127.0.0.1:{port}", certificate=certificate, mode_note=mode_note()
+        )
         content = add_mirror(b"skip_verify = true\n", wanted, {}, is_new_folder=False)
         alias = as_created_folder(f'server = "https://r.test:{port}"\n')
 
         assert b"ca" not in content + distrust_mirror(content) + alias
-        assert remove_mirror(distrust_mirror(content), wanted.mirror)[0] == b"skip_verify = true\n"
+        for written in (content, distrust_mirror(content)):
+            assert remove_mirror(written, wanted.mirror)[0] == b"skip_verify = true\n"
         assert is_created_by_mirror(alias)
 
 
@@ -147,7 +160,7 @@ EARLIER_ENTRIES = [
     '[host."http://127.0.0.1:29500"]\n  capabilities = ["pull", "resolve"]\n  dial_timeout = "200ms"\n',
     f'[host."http://127.0.0.1:29500"]\n  capabilities = ["pull", "resolve"]\n{_HEAD}',
     f"[host.\"https://127.0.0.1:29500\"]\n  capabilities = [\"pull\", '''\nresolve''']\n{_HEAD}"
-    f"  ca = \"hosts.toml\"\n  spegel_gossip_certificate = '''\n{IDENTITY.certificate}'''\n",
+    f"  ca = \"hosts.toml\"\n  spegel_gossip_certificate = '''\n{SERVER.certificate}'''\n",
 ]
 ORDINARY = ['capabilities = ["pull", "resolve"]', 'dial_timeout = "200ms"', "override_path = false"]
 BEFORE, AFTER = 'server = "https://r.test"\n', CACHE

@@ -20,7 +20,7 @@ define_step clusters "$suite clusters -m '' --timeout 1800"
 define_step seeds "$suite seeds"
 define_step newest-packages "$suite newest-packages"
 define_step newest-containerd "$suite newest-containerd"
-define_parts e2e 3 "$make splitting-containerd" "$make docker" "$make skopeo" "$make registries" \
+define_parts e2e 3 "$make splitting-containerd" "$make docker" "$make skopeo" "$make registries" "$make spegel" \
     "PATH=\"\$PWD/.tools/docker:\$PATH\" $suite e2e others -m '' --ignore=$neighbours"
 define_step herds "$suite e2e herds -m ''"
 define_version_steps differs_by_version

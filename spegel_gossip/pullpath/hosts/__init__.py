@@ -9,7 +9,9 @@ document     edits the text of one file
 entry        the mirror's table in that text
 damaged      takes an entry out that another program has changed
 certificate  makes or finds the certificate in that table
-modes        the permissions of a file that has the certificate's key
+key          the key in that table, which a running mirror can replace
+modes        the permissions of a file that has the key
+exposure     replaces a key that other users can read
 tables       finds the TOML tables in that text
 disk         applies changes atomically
 nerdctl      finds the folders that the mirror's own folders hide from nerdctl

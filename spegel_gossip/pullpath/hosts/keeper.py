@@ -14,6 +14,7 @@ from prometheus_client import Counter, Gauge
 
 from spegel_gossip.errors import ConfigError, Explanation
 from spegel_gossip.pullpath.hosts.document import has_markers
+from spegel_gossip.pullpath.hosts.exposure import ExposureGuard
 from spegel_gossip.pullpath.hosts.files import (
     Change,
     HostsConfig,
@@ -21,11 +22,13 @@ from spegel_gossip.pullpath.hosts.files import (
     remove_hosts,
     write_hosts,
 )
+from spegel_gossip.pullpath.hosts.key import EntryKey
 from spegel_gossip.pullpath.hosts.link import LinkError, create_link
 from spegel_gossip.pullpath.hosts.nerdctl import visible_directories
 from spegel_gossip.pullpath.hosts.plan import ADD_OWN_ENTRY, Folder, HostsEntry, HostsState
 from spegel_gossip.pullpath.hosts.settling import NEW_FOLDER_GRACE, Settling, remaining_grace
 from spegel_gossip.pullpath.hosts.watch import POLL_INTERVAL, Watch
+from spegel_gossip.util.backoff import backoff
 from spegel_gossip.util.findings import Check, Finding, format_names
 from spegel_gossip.util.node_files import locate, node_root
 from spegel_gossip.util.paths import exists
@@ -94,6 +97,7 @@ class HostsKeeper:
         config: HostsConfig,
         runtime: Runtime | None = None,
         *,
+        key: EntryKey | None = None,
         remove_on_exit: bool = False,
         keeps_link: bool = False,
         is_paused: Callable[[], bool] = lambda: False,
@@ -102,6 +106,7 @@ class HostsKeeper:
         """`on_listed` gets the time from which containerd should ask the mirror: infinity in a pause."""
         self._on_listed = on_listed
         self._config = config
+        self._guard = None if key is None else ExposureGuard(key)
         self._runtime = runtime
         self._reconfigured = trio.Event()
         self._remove_on_exit = remove_on_exit
@@ -115,6 +120,7 @@ class HostsKeeper:
         self._requested, self._updated = trio.Event(), trio.Event()
         self._has_started = False
         self._write_error: Explanation | None = None
+        self._failed_writes = 0
         self._entries: Sequence[HostsEntry] = ()
         self._unremovable: dict[Path, str] = {}
         self._logged: object = None
@@ -186,9 +192,8 @@ class HostsKeeper:
         repairs = max((one.count for one in self._repairs.values()), default=0)
         due_in = min([self._config.recheck_interval, *self._waiting.values()])
         if self._write_error:
-            # The temporary file of the failed attempt would start the next attempt at once.
-            watch.drain()
-            due_in = min(due_in, POLL_INTERVAL)
+            # A new owner or mode ends the wait, but free space on the disk does not.
+            due_in = backoff(self._failed_writes - 1, first=POLL_INTERVAL, longest=due_in)
 
         async def end_after(wait: Callable[[], Awaitable[None]]) -> None:
             await wait()
@@ -200,7 +205,7 @@ class HostsKeeper:
             while True:
                 await trio.sleep(MENDING_INTERVAL)
                 watch.drain()
-                await run_in_thread(self._mend)
+                await run_in_thread(self._mend, trio.current_time())
                 await watch.wait(math.inf)
 
         async def wait_for_change() -> None:
@@ -210,14 +215,14 @@ class HostsKeeper:
         changed = trio.Event()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(end_after, wait_for_change)
-            if self._is_listed and not self._write_error:
+            if self._is_listed:
                 nursery.start_soon(mend_after_changes)
             nursery.start_soon(end_after, self._reconfigured.wait)
             nursery.start_soon(end_after, self._wait_for_firewall_change)
             await self._requested.wait()
             nursery.cancel_scope.cancel()
 
-    def _mend(self) -> None:
+    def _mend(self, now: float) -> None:
         """Update only the files that still have lines of the mirror. This call blocks."""
         settling = Settling(is_first=False)
 
@@ -225,7 +230,11 @@ class HostsKeeper:
             return folder is None or not has_markers(folder.content or b"") or settling.is_busy(path, folder)
 
         with suppress(ConfigError):  # The next full pass reports it.
-            write_hosts(self._config, is_left_alone)
+            write_hosts(self._config, is_left_alone, partial(self._review, now))
+
+    def _review(self, now: float, config: HostsConfig) -> HostsConfig:
+        """Return `config` with a key that no file exposes. This call blocks."""
+        return config if self._guard is None else self._guard.review(config, now)
 
     async def _check_firewall(self) -> bool:
         return self._config.is_on_loopback and await run_in_thread(is_behind_firewall, self._config)
@@ -236,13 +245,16 @@ class HostsKeeper:
             await sleep_until_beat(FIREWALL_INTERVAL)
 
     async def _edit_files(self) -> list[Change]:
+        now = trio.current_time()
+        # The key must also be replaced in a pause, and if the files cannot be written.
+        self._config = await run_in_thread(self._review, now, self._config)
         self._is_behind_firewall = await self._check_firewall()
         was_complete = self._is_listed and not self._waiting
         settling = Settling(is_first=self._is_first)
         self._is_listed, self._waiting = not (self._is_paused() or self._is_behind_firewall), {}
         self._is_first = not self._is_listed
         if self._is_listed:
-            changes, self._entries = await run_in_thread(self._write, settling)
+            changes, self._entries = await run_in_thread(self._write, settling, now)
             self._waiting = settling.waiting
         else:
             changes = await self._remove_entries()
@@ -253,7 +265,7 @@ class HostsKeeper:
             self._on_listed(trio.current_time())
         return changes
 
-    def _write(self, settling: Settling) -> tuple[list[Change], list[HostsEntry]]:
+    def _write(self, settling: Settling, now: float) -> tuple[list[Change], list[HostsEntry]]:
         """Bring the directory, its files and the link up to date. This call blocks."""
         first = self._config.hosts_dir.first
         with suppress(OSError):  # `write_hosts` reports it
@@ -261,7 +273,7 @@ class HostsKeeper:
                 self._has_directory = True
             elif self._has_directory and not remaining_grace(NEW_FOLDER_GRACE, first.parent):
                 first.mkdir()
-        written = write_hosts(self._config, settling.is_busy)
+        written = write_hosts(self._config, settling.is_busy, partial(self._review, now))
         if self._keeps_link and self._runtime and (path := self._runtime.path_to_link(first)):
             with suppress(LinkError):  # The check hosts-read reports the missing link.
                 if create_link(path, node_root(first)):
@@ -294,11 +306,13 @@ class HostsKeeper:
             changes = await self._edit_files()
         except ConfigError as exc:
             FAILURES.inc()
+            self._failed_writes += 1
             if self._write_error != exc.explanation:
                 self._write_error = exc.explanation
                 log.warning("hosts.toml cannot be written", reason=str(exc))
             return []
         self._write_error = None
+        self._failed_writes = 0
         for change in changes:
             kind = "removed" if change.is_removed else "written"
             CHANGES.labels(kind).inc()
@@ -318,6 +332,7 @@ class HostsKeeper:
             return
         blocked = self._blocked()
         contested = [str(file) for file, one in self._repairs.items() if one.count >= CONFLICT_REPAIRS]
+        exposing = self._guard.contested_files(trio.current_time()) if self._guard else []
         if self._write_error:
             yield Check.HOSTS_WRITTEN.fail(self._write_error.summary, self._write_error.remedy)
         elif self._unremovable and not self._is_listed:
@@ -329,6 +344,12 @@ class HostsKeeper:
             yield Check.HOSTS_WRITTEN.ok("the mirror is removed from hosts.toml while a firewall blocks it")
         elif not self._is_listed:
             yield Check.HOSTS_WRITTEN.ok("the mirror is removed from hosts.toml while it is paused")
+        elif exposing:
+            yield Check.HOSTS_WRITTEN.warn(
+                f"another program keeps exposing the entry's key in {format_names([*map(str, exposing)])}, "
+                "so the mirror withholds the key, and private images come from the registry",
+                "have that program keep the mode 600, and then restart the mirror or wait for its next try",
+            )
         elif contested:
             yield Check.HOSTS_WRITTEN.warn(
                 f"another program keeps removing the mirror from {format_names(contested)}",

@@ -10,6 +10,7 @@ from typing import Final
 
 import trio
 
+from spegel_gossip.pullpath.hosts.disk import is_scratch_name
 from spegel_gossip.util.inotify import Inotify, Mask
 from spegel_gossip.util.paths import exists, is_dir, is_symlink
 from spegel_gossip.util.wakeups import next_beat
@@ -61,7 +62,9 @@ class Watch:
                     if self._inotify is None:
                         await trio.sleep_forever()
                     await self._inotify.wait()
-                    return
+                    # The temporary file of a failed write must not start the next attempt.
+                    if not all(is_scratch_name(event.name) for event in self._inotify.read()):
+                        return
                 if _signature(self._polled) != self._signature:
                     return
 

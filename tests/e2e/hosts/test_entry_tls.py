@@ -189,13 +189,14 @@ def test_an_upgrade_and_a_rollback_after_a_kill_keep_sharing_and_leave_no_trace(
     node, previous = lab.nodes[1], previous_mirror()
     (node.hosts / HOST).mkdir()
     (file := node.hosts / HOST / "hosts.toml").write_text(original := f'server = "https://{HOST}"\n')
+    file.chmod(0o644)
     lab.start_nodes(nodes=lab.nodes[:1])
 
     for environment in (previous, {}, previous, {}):
         node.start(seeds=[lab.nodes[0].address], environment=environment)
         node.wait_ready()
         node.wait_members("a", "b")
-        assert ("PRIVATE KEY" in file.read_text()) is (environment != previous)
+        assert file.read_text().count("BEGIN CERTIFICATE") == (1 if environment == previous else 2)
         assert is_shared(lab)
         node.kill()
         assert pull(node, new_image(lab)[0], SECRET).error == ""
@@ -203,3 +204,4 @@ def test_an_upgrade_and_a_rollback_after_a_kill_keep_sharing_and_leave_no_trace(
     variables = [f"{name}={value}" for name, value in previous.items()]
     node.namespace.run("env", *variables, str(PROGRAM), "hosts", "remove", f"--hosts-dir={node.hosts}")
     assert ([*node.hosts.iterdir()], file.read_text()) == ([file.parent], original)
+    assert file.stat().st_mode & 0o777 == 0o644

@@ -50,6 +50,7 @@ class GuardedPod:
             ),
             puller=self if has_containerd else None,
             is_paused=lambda: self.is_paused,
+            is_current_key=lambda _: False,
         )
 
     async def start(self, nursery, host=POD):

@@ -17,7 +17,7 @@ NOBODY = 65534
 
 class Link:
     def __init__(self, sock):
-        self.socket, self.channel = sock, SimpleNamespace(is_certified=False)
+        self.socket = sock
 
 
 @contextmanager

@@ -88,17 +88,17 @@ def test_migrating_in_the_documented_order_loses_no_configuration(config: HostsC
     assert tree(config.hosts_dir.first) == BEFORE
 
 
-def test_spegel_installed_later_backs_up_and_restores_the_mirror_entry(config: HostsConfig) -> None:
+@pytest.mark.parametrize("action", [write_hosts, remove_hosts])
+def test_the_entry_leaves_the_backup_of_a_spegel_that_was_installed_later(
+    config: HostsConfig, action
+) -> None:
     spegel = Spegel(config.hosts_dir.first)
     write_hosts(config)
-    ours = tree(config.hosts_dir.first)
-
     spegel.configure()
-    write_hosts(config)
-    spegel.clean_up()
 
-    assert tree(config.hosts_dir.first) == ours
-    remove_hosts(config)
+    action(config)
+
+    spegel.clean_up()
     assert tree(config.hosts_dir.first) == BEFORE
 
 

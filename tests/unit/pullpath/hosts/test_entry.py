@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from spegel_gossip.pullpath.hosts import certificate, disk, nerdctl
-from spegel_gossip.pullpath.hosts.certificate import certificate_for_command, new_identity
+from spegel_gossip.pullpath.hosts.certificate import new_identity, with_certificate
 from spegel_gossip.pullpath.hosts.entry import certificate_of
 from spegel_gossip.pullpath.hosts.files import HostsConfig, remove_hosts, write_hosts
 from spegel_gossip.pullpath.hosts.values import ConfigPath
@@ -180,14 +180,14 @@ def test_a_command_keeps_the_certificate_only_for_a_mirror_that_has_or_will_rene
     write_hosts(config)
     monkeypatch.setattr(certificate.ssl, "get_server_certificate", lambda *_, **__: served)
 
-    assert certificate_for_command(config, MIRROR, is_maintained=is_maintained) == chosen
+    assert with_certificate(config, MIRROR, is_maintained=is_maintained).certificate == chosen
 
 
 def test_before_a_mirror_that_maintains_the_entries_a_command_writes_a_new_certificate(config):
     write_hosts(config)
     edit_all(config, lambda text: textwrap.indent(text, " "))
 
-    chosen = certificate_for_command(config, MIRROR, is_maintained=True)
+    chosen = with_certificate(config, MIRROR, is_maintained=True).certificate
 
     assert chosen != FIRST
     ssl.create_default_context(cadata=chosen)

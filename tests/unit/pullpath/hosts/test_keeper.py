@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from spegel_gossip.errors import ConfigError
 from spegel_gossip.pullpath.hosts.files import HostsConfig, write_hosts
 from spegel_gossip.pullpath.hosts.keeper import CONFLICT_REPAIRS, HostsKeeper
 from spegel_gossip.pullpath.hosts.settling import NEW_FOLDER_GRACE, REMOVAL_GRACE
@@ -286,3 +287,26 @@ async def test_a_failed_write_does_not_trigger_its_own_retry(tmp_path, nursery, 
     await trio.sleep(POLL_INTERVAL / 2)
 
     assert 1 <= len(attempts) <= 1 + (trio.current_time() - began_at) / POLL_INTERVAL
+
+
+async def test_a_lasting_failure_is_retried_as_rarely_as_the_periodic_check(
+    tmp_path, nursery, monkeypatch, autojump_clock
+):
+    attempts = []
+
+    def fail(*_):
+        attempts.append(trio.current_time())
+        raise ConfigError("the folder is read-only")
+
+    async def run_at_once(function, *arguments):
+        await trio.lowlevel.checkpoint()
+        return function(*arguments)
+
+    monkeypatch.setattr("spegel_gossip.pullpath.hosts.keeper.run_in_thread", run_at_once)
+    monkeypatch.setattr("spegel_gossip.pullpath.hosts.keeper.write_hosts", fail)
+    config = HostsConfig(hosts_dir=ConfigPath((tmp_path,)), mirror=MIRROR, is_forwarded=True)
+    await nursery.start(HostsKeeper(config).run)
+
+    await trio.sleep(10 * config.recheck_interval)
+
+    assert 10 <= len(attempts) <= 16

@@ -3,15 +3,18 @@
 import os
 import stat
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
 from spegel_gossip.admission.entry import EntryKind
 from spegel_gossip.pullpath.hosts import certificate, disk, nerdctl
-from spegel_gossip.pullpath.hosts.certificate import certificate_for_command, new_identity
+from spegel_gossip.pullpath.hosts.certificate import new_identity, with_certificate
 from spegel_gossip.pullpath.hosts.document import certificate_in
 from spegel_gossip.pullpath.hosts.endpoints import read_hosts
+from spegel_gossip.pullpath.hosts.entry import without_key
 from spegel_gossip.pullpath.hosts.files import HostsConfig, remove_hosts, write_hosts
+from spegel_gossip.pullpath.hosts.key import EntryKey
 from spegel_gossip.pullpath.hosts.values import ConfigPath
 from spegel_gossip.swim.address import Address
 
@@ -86,17 +89,75 @@ def test_a_chmod_is_undone_while_the_key_is_there_and_holds_afterwards(config, f
     assert mode_of(file) == 0o640
 
 
-@pytest.mark.parametrize(("had_login", "afterwards"), [(False, 0o600), (True, 0o644)])
-def test_a_login_that_was_added_to_the_private_file_is_not_made_readable(config, file, had_login, afterwards):
-    login = '[host."https://cache.test".header]\nAuthorization = "Basic YTpi"\n'
-    file.write_text(ORIGINAL + login * had_login)
+@pytest.mark.parametrize("own", [0o644, 0o640], ids=oct)
+@pytest.mark.parametrize("is_running", [False, True])
+def test_a_file_that_was_edited_while_it_was_private_stays_private(config, file, own, is_running):
+    file.write_text(f"{ORIGINAL}# old\n")
+    file.chmod(own)
     write_hosts(config)
-    file.write_text(file.read_text() + login * (not had_login))
+    file.write_text(file.read_text().replace("# old", "# new"))
 
-    write_hosts(config)
+    if is_running:
+        assert write_hosts(config)[0] == []
+        write_hosts(replace(config, certificate=SECOND.certificate + SECOND.key))
     remove_hosts(config)
 
-    assert (mode_of(file), file.read_text()) == (afterwards, ORIGINAL + login)
+    assert (mode_of(file), file.read_text()) == (0o600, f"{ORIGINAL}# new\n")
+
+
+@pytest.mark.parametrize("own", [0o640, 0o600], ids=oct)
+def test_the_entry_says_nothing_about_a_text_that_others_could_not_read(config, file, own):
+    entries = set()
+    for password in ("hunter1", "hunter2"):
+        file.write_text(f"{ORIGINAL}# {password}\n")
+        file.chmod(own)
+        write_hosts(config)
+        entries.add(file.read_text().replace(password, ""))
+
+    assert len(entries) == 1
+
+
+def test_a_chmod_just_before_the_removal_holds(config, file):
+    write_hosts(config)
+    file.chmod(0o640)
+
+    remove_hosts(config)
+
+    assert mode_of(file) == 0o640
+
+
+def test_a_chmod_between_the_plan_and_the_write_holds(config, file):
+    modes = [0o640]
+
+    def chmod_once(reviewed):
+        if modes:
+            file.chmod(modes.pop())
+        return reviewed
+
+    write_hosts(config, review=chmod_once)
+    remove_hosts(config)
+
+    assert mode_of(file) == 0o640
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+@pytest.mark.parametrize(
+    ("added", "afterwards"),
+    [("", 0o644), ('header = {X-JFrog-Art-Api = "a"}\n', 0o600), ('[host."https://a:b@c"]\n', 0o600)],
+)
+def test_the_mode_that_0_20_0_noted_returns_only_to_a_plain_file(
+    config, file, added, afterwards, is_replaced
+):
+    file.write_text((Path(__file__).parents[3] / "golden/state-0.20.0/hosts.toml").read_text() + added)
+    file.chmod(0o600)
+
+    if is_replaced:
+        key = EntryKey(MIRROR)
+        write_hosts(replace(config, certificate=key.pem))
+        assert certificate_in(file.read_bytes()) == key.pem
+    remove_hosts(config)
+
+    assert (mode_of(file), "spegel" in file.read_text()) == (afterwards, False)
 
 
 def test_an_entry_without_the_key_leaves_the_mode_alone(config, file):
@@ -120,10 +181,18 @@ def test_the_entrys_client_is_no_setting_of_the_operators(config, tmp_path):
     assert sorted(one.name for one in tmp_path.iterdir()) == ["_default", "r.test"]
 
 
+def test_a_command_leaves_out_a_key_that_the_running_mirror_withholds(config, file, monkeypatch):
+    pem = EntryKey(MIRROR).pem
+    monkeypatch.setattr(certificate.ssl, "get_server_certificate", lambda *_, **__: without_key(pem))
+    write_hosts(replace(config, certificate=pem, keyless=frozenset([file.parent])))
+
+    assert write_hosts(with_certificate(config, MIRROR, is_maintained=False))[0] == []
+
+
 def test_a_command_keeps_the_running_mirrors_key_but_never_a_damaged_one(config, tmp_path, monkeypatch):
     monkeypatch.setattr(certificate.ssl, "get_server_certificate", lambda *_, **__: FIRST.certificate)
     write_hosts(config)
-    assert certificate_for_command(config, MIRROR, is_maintained=False) == config.certificate
+    assert with_certificate(config, MIRROR, is_maintained=False).certificate == config.certificate
 
     write_hosts(replace(config, certificate=FIRST.certificate + SECOND.key))
-    assert "PRIVATE" not in certificate_for_command(config, MIRROR, is_maintained=True)
+    assert "PRIVATE" not in with_certificate(config, MIRROR, is_maintained=True).certificate

@@ -154,8 +154,8 @@ def test_the_settings_are_never_hidden_between_two_steps(config, own, monkeypatc
     put(own / "1.test/ca.crt")
     put(own / "r.test/ca.crt")
 
-    def apply_and_check(step):
-        disk.apply(step)
+    def apply_and_check(step, access):
+        disk.apply(step, access)
         assert len([*own.glob("*_443_")]) == 2 or not (own / "_default").exists()
 
     monkeypatch.setattr(files, "apply", apply_and_check)
