@@ -72,7 +72,7 @@ def test_a_running_mirror_keeps_the_edit_and_its_own_entry(lab, file, tmp_path):
     node.kill()
     node.cli("hosts", "remove", f"--hosts-dir={node.hosts}")
     assert file.read_bytes() == alone("; ".join(commands), tmp_path)
-    assert stat.S_IMODE(file.stat().st_mode) == 0o644
+    assert stat.S_IMODE(file.stat().st_mode) == 0o600, "an edited file stays private"
 
 
 _LOCAL = [one for one in EDITS if not any(word in one for word in ELSEWHERE) and "s/^/#/" not in one]

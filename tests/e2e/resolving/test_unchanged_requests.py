@@ -106,7 +106,7 @@ def test_a_pause_takes_the_mirror_out_of_the_path(bench):
 
     def settings():
         """The restarted mirror has a new key, which also changes the checksum in the marker."""
-        return file.exists() and re.sub(r"(?s)# >>>[^\n]*|BEGIN.*END PRIVATE KEY", "", file.read_text())
+        return file.exists() and re.sub(r"(?s)# >>>[^\n]*|BEGIN.*END CERTIFICATE", "", file.read_text())
 
     written = settings()
     assert written
