@@ -120,6 +120,25 @@ def test_a_private_image_under_a_public_repositorys_name_stays_private(lab):
     assert [status_of(node, f"http://{MIRROR}{path}") for node in lab.nodes] == [404, 404]
 
 
+def test_a_client_without_the_key_loses_an_image_whose_repository_turns_private(lab, monkeypatch):
+    holder, reader = lab.nodes
+    lab.start_nodes()
+    _, name, paths = hold(lab, "public")
+    reader.wait_covered(name)
+
+    def statuses():
+        return [status_of(reader, f"http://{MIRROR}{path}") for path in paths]
+
+    assert statuses() == [200] * 3
+
+    monkeypatch.setattr(lab.registry.tokens, "public_prefix", "nothing/")
+    repository = name.removeprefix(f"{HOST}/").removesuffix(":v1")
+    newer = lab.registry.push(images.image(next(seeds)), repository, "v2")
+    assert kubelet.pull(holder, newer, LOGIN).error == ""
+
+    wait_until(lambda: statuses() == [404] * 3, what="the refusal to take effect", logs=[reader.log])
+
+
 def test_masquerading_refuses_every_client_but_containerd(lab, request):
     _, reader = lab.nodes
     lab.start_nodes()

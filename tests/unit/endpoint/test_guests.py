@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from fakes.lone_resolver import LAYER, ROOT, LoneResolver
-from spegel_gossip.endpoint.guests import PROBE_INTERVAL, Guests
+from spegel_gossip.endpoint.guests import PROBE_INTERVAL, PUBLIC_INTERVAL, Guests
 from spegel_gossip.endpoint.reasons import DeclineReason
 from spegel_gossip.endpoint.responses import DeferredToRegistryError
 from spegel_gossip.endpoint.rules import RegistryConfig
@@ -23,13 +23,13 @@ CACHE = RegistryEndpoint("https://cache.test/v2", is_cache=True)
 
 
 class Node:
-    def __init__(self, nursery, outcome, *, policy="public", lacks_key=True, digest=ROOT):
+    def __init__(self, nursery, outcome, *, policy="public", pattern=".", lacks_key=True, digest=ROOT):
         self.probes = 0
-        result = ProbeResult(outcome, "test", Contact.COMPLETED, SERVER, ResolveStep.DONE)
+        self.result = ProbeResult(outcome, "test", Contact.COMPLETED, SERVER, ResolveStep.DONE)
 
         async def probe(*_, **__):
             self.probes += 1
-            own = replace(result, digest=digest)
+            own = replace(self.result, digest=digest)
             return replace(own, server=own)
 
         async def endpoints_of(_registry):
@@ -38,7 +38,7 @@ class Node:
         async def has_no_key(_registry):
             return lacks_key
 
-        config = RegistryConfig(resolve_policies=ResolvePolicies.parse([f".={policy}"]))
+        config = RegistryConfig(resolve_policies=ResolvePolicies.parse([f"{pattern}={policy}"]))
         self.lone = LoneResolver(config, probe=probe, endpoints_of=endpoints_of, second_opinion=None)
         self.resolver = self.lone.resolver
         self.guests = Guests(self.resolver.upstreams, self.resolver.catalog, config, has_no_key)
@@ -106,6 +106,38 @@ async def test_a_name_that_the_registry_hides_is_probed_once_in_each_interval(st
             assert await node.refusal(is_found=False) is DeclineReason.NO_KEY
         assert node.probes == interval
         await trio.sleep(PROBE_INTERVAL)
+
+
+@pytest.mark.parametrize("outcome", [ProbeOutcome.DENIED, ProbeOutcome.NOT_FOUND], ids=["401", "404"])
+@pytest.mark.parametrize("is_found", [True, False], ids=["from a peer", "from the registry"])
+async def test_a_recorded_refusal_ends_access_although_the_guest_keeps_asking(
+    start, autojump_clock, outcome, is_found
+):
+    node, image = start(ProbeOutcome.FOUND), pinned(NAME, ROOT)
+    access = node.resolver.upstreams.probes.access
+    assert (await node.refusal(image), await node.gets_layer()) == (None, True)
+    await trio.sleep(1)
+
+    node.result = replace(node.result, outcome=outcome)
+    await access.record(image, node.result, 1)
+    await access.record_refused(image, 1)
+
+    for _ in range(3):
+        await trio.sleep(PUBLIC_INTERVAL)
+        assert await node.refusal(image, is_found=is_found) is DeclineReason.NO_KEY
+        assert not await node.gets_layer(digest=Digest.of(b"another image's layer"))
+        assert (await node.refusal(), await node.gets_layer()) == (DeclineReason.NO_KEY, False)
+
+    await access.record(image, replace(node.result, outcome=ProbeOutcome.FOUND), 1)
+    assert (await node.refusal(image), await node.gets_layer()) == (None, True)
+
+
+async def test_a_policy_for_a_tag_also_gives_the_parts_of_its_image(start):
+    node = start(ProbeOutcome.DENIED, policy="fallback", pattern=":v1$")
+    assert not await node.gets_layer()
+
+    assert [await node.refusal(one) for one in (NAME, pinned(NAME, ROOT))] == [None, None]
+    assert [await node.gets_layer(digest=one) for one in (LAYER, Digest.of(b"other"))] == [True, False]
 
 
 async def test_another_image_under_a_public_tag_is_refused(start):

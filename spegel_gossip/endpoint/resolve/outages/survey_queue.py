@@ -267,7 +267,7 @@ class Surveyor:
         self, queue: _RegistrySurveys, request: SurveyRequest, access: Access
     ) -> bool:
         image = request.image
-        if self._probes.unix_ms() - await access.refused_at_ms(image) < SURVEY_INTERVAL_MS:
+        if self._probes.unix_ms() - await access.surely_refused_at_ms(image) < SURVEY_INTERVAL_MS:
             queue.record_miss(image)
         elif request.is_stored() and (
             await self._must_open(request, access) or await self._must_renew(request, access)
