@@ -61,20 +61,31 @@ def test_a_default_folder_that_the_mirror_withholds_does_not_fail_the_test_pulls
 
 
 @pytest.mark.matrix
-def test_nerdctls_pull_opens_a_private_image_to_no_pod_without_a_secret(site_node):
+@pytest.mark.parametrize(
+    ("version", "own_password"), [("2.2.2", None), ("2.4.5", "weak"), ("2.4.5", PASSWORD)]
+)
+def test_nerdctls_pull_opens_a_private_image_to_pods_only_if_containerds_login_gets_it(
+    site_node, monkeypatch, lab, version, own_password
+):
+    if own_password:
+        table = f'[plugins."io.containerd.cri.v1.images".registry.configs."{HOST}".auth]'
+        login = f'{table}\nusername = "{USER}"\npassword = "{own_password}"\n'
+        monkeypatch.setattr(lab.nodes[0].containerd, "more_config", login)
     place = site_node()
     place.install("--resolve-policy=.*=login")
-    client, name = Nerdctl(place.node, "2.2.2"), place.new_image(place.lab.registry, repository="team/app")
+    client, name = Nerdctl(place.node, version), place.new_image(place.lab.registry, repository="team/app")
     client.keep_login(USER, PASSWORD)
     client.pull(name)
     wait_until(lambda: place.node.admin("/explain", image=name).get("stored"), what="the image")
+    if is_entitled := own_password == PASSWORD:
+        wait_until(lambda: place.node.saved_facts("granted"), what="the grant", logs=[place.node.log])
 
     place.lab.registry.stop()
     first = pull(place.node, name)
     back_off()
 
-    assert (first.image_id, pull(place.node, name).image_id) == (None, None)
-    assert place.node.saved_facts("granted") == []
+    assert bool(first.image_id or pull(place.node, name).image_id) == is_entitled
+    assert bool(place.node.saved_facts("granted")) == is_entitled
 
 
 @pytest.mark.matrix
