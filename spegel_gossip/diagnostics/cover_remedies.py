@@ -27,7 +27,8 @@ class PolicySettings(Protocol):
 
 
 _EARN: Final = "`kubectl spegel-gossip cover -A`"
-_ALLOW_TAG: Final = "to let the cluster resolve the tag without checking a secret, {tag}"
+_ALLOW_TAG: Final = "{tag}; except under the policy `login`, nobody then checks a secret for this tag"
+_PULL_TAG: Final = "while the registry is up, `prefetch` the tag on a node of each platform"
 _LIST_AGAIN: Final = "list the images again in a minute"
 _ASK_DOCTOR: Final = "run `spegel-gossip doctor --cluster`, and follow its check "
 
@@ -76,7 +77,8 @@ _REMEDIES: Final = {
     CoverGap.BLOCKED: "lift the block in the registry, and pull the image again",
     CoverGap.TAG_POLICY: _ALLOW_TAG,
     CoverGap.POLICY_REGISTRY: f"if the image should have cover, {{login}}, and then run {_EARN}",
-    CoverGap.MOVED: "while the registry is up, `prefetch` the tag on a node of each platform",
+    CoverGap.CONTRADICTED: _PULL_TAG,
+    CoverGap.MOVED: _PULL_TAG,
     CoverGap.PAUSED: "run `spegel-gossip resume`",
 }
 

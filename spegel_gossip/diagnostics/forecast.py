@@ -1,6 +1,6 @@
 """Predicts whether a pod on another node would get this node's images if their registries were down.
 
-The resolver's own `Chooser` and `decide` make the prediction. They get only the facts that this node has,
+The resolver's own `Predictor` makes the prediction. It gets only the facts that this node has,
 which suffice because the holders of an image copy the facts about it. No peer and no registry is asked.
 
 Whether some node has all the layers, and what stands in the way on the pod's node, is for
@@ -14,24 +14,21 @@ from typing import Final, NoReturn, cast
 
 import trio
 
-from spegel_gossip.admission.names import Action, Entitlement, Origin, RegistryState, is_entitled, is_reserved
+from spegel_gossip.admission.names import Action, Origin, RegistryState
 from spegel_gossip.diagnostics.cluster.inventory import IMAGES_PER_TURN
-from spegel_gossip.diagnostics.cover import ENTITLEMENT_GAPS, CoverGap, Forecast, HeldImage
+from spegel_gossip.diagnostics.cover import CoverGap, Forecast, HeldImage
 from spegel_gossip.endpoint.guests import Guests
 from spegel_gossip.endpoint.reasons import DeclineReason
 from spegel_gossip.endpoint.resolve.choice import Chooser
 from spegel_gossip.endpoint.resolve.decision import (
-    REFUSALS,
-    NameDecision,
     Situation,
-    decide,
-    effective_policy,
     registry_state,
-    required_entitlement,
 )
+from spegel_gossip.endpoint.resolve.entitlements import Entitlements
 from spegel_gossip.endpoint.resolve.grants import Grants
 from spegel_gossip.endpoint.resolve.outages.access import Access
 from spegel_gossip.endpoint.resolve.outages.contacts import ContactHistory
+from spegel_gossip.endpoint.resolve.prediction import Predictor
 from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.interfaces.facts import Fact, FactKey
 from spegel_gossip.interfaces.keys import Key
@@ -53,6 +50,9 @@ _GAPS: Final = {
     DeclineReason.TAG_TOO_OLD: CoverGap.TAG_POLICY,
     DeclineReason.TAG_INCOMPLETE: CoverGap.INCOMPLETE,
     DeclineReason.IMPORTED: CoverGap.IMPORT,
+    DeclineReason.CONTRADICTED: CoverGap.CONTRADICTED,
+    DeclineReason.NOT_PUBLIC_IMAGE: CoverGap.PRIVATE,
+    DeclineReason.UNKNOWN_LOGIN: CoverGap.NO_LOGIN,
 }
 
 _SETTLED_BY_SURVEY: Final = frozenset({CoverGap.UNSURVEYED, CoverGap.NO_LOGIN, CoverGap.NEVER_REACHED})
@@ -200,41 +200,27 @@ class CoverForecaster:
         async def endpoints_of(_registry: str) -> Sequence[RegistryEndpoint]:
             return inputs.hosts
 
-        access = Access(facts, endpoints_of)
-        choice = await Chooser(catalog, access, resolver.config).choose(name)
-        image = pinned(name, inputs.image.digest)
-        situation = Situation(
-            policy=effective_policy(name, resolver.config),
-            origin=Origin.ABSENT if choice.candidate is None else choice.candidate.origin,
-            has_reserved_name=is_reserved(name),
-            is_declared_down=True,
-            has_manifest=True,
-            is_proved=True,
-        )
-        entitlement = required_entitlement(situation)
-        is_public_image = entitlement is not None and await access.is_public_image(image)
-        has_grant = entitlement is Entitlement.GRANT and Grants(facts, catalog.cluster_ms).knows_any(image)
-        may_have = entitlement is None or is_entitled(
-            entitlement, is_public_image=is_public_image, has_grant=has_grant
-        )
-        decision = decide(replace(situation, is_entitled=may_have))
-        assert isinstance(decision, NameDecision)  # noqa: S101 - every input has been given
-        reason = choice.explain(decision).reason
-        if entitlement and reason is REFUSALS[entitlement]:
-            is_unsurveyed = entitlement is Entitlement.PUBLIC_IMAGE and not await access.refused_at_ms(image)
-            return Forecast(CoverGap.UNSURVEYED if is_unsurveyed else ENTITLEMENT_GAPS[entitlement])
-        if reason is not None:
-            return Forecast(_GAPS.get(reason, CoverGap.UNOFFERED))
-        if resolver.handles(name) and any(
-            [await access.is_blocked(pinned(name, manifest)) for manifest in inputs.image.manifests]
-        ):
+        access = Access(facts, endpoints_of, asks_peers=False)
+        entitlements = Entitlements(access, Grants(facts, catalog.cluster_ms))
+        predictor = Predictor(Chooser(catalog, access, resolver.config), entitlements)
+        prediction = await predictor.predict(name, _in_outage)
+        if (reason := prediction.decision.reason) is not None:
+            gap = _GAPS.get(reason, CoverGap.UNOFFERED)
+            if gap is CoverGap.PRIVATE and not await access.refused_at_ms(pinned(name, inputs.image.digest)):
+                return Forecast(CoverGap.UNSURVEYED)
+            return Forecast(gap)
+        if any([await predictor.is_blocked(name, manifest) for manifest in inputs.image.manifests]):
             return Forecast(CoverGap.BLOCKED)
         guests = Guests(self._upstreams, catalog, resolver.config, _lacks_key, access=access)
         return Forecast(
-            CoverGap.KNOWN_LOGINS if has_grant and not is_public_image else CoverGap.NO_GAP,
-            needs_outage=decision.action is Action.SERVE_OUTAGE,
+            CoverGap.KNOWN_LOGINS if prediction.needs_login else CoverGap.NO_GAP,
+            needs_outage=prediction.decision.action is Action.SERVE_OUTAGE,
             needs_key=await guests.keeps_from_runtime(name, inputs.image.digest),
         )
+
+
+def _in_outage(situation: Situation) -> Situation:
+    return replace(situation, is_declared_down=True, has_manifest=True, is_proved=True)
 
 
 async def _lacks_key(_registry: str) -> bool:

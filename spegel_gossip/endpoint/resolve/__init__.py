@@ -22,5 +22,6 @@ new_logins    earns a grant for a pull that downloads nothing
 scope         serves a manifest only under the repositories that it was pulled from
 requested     remembers the name under which each blob was requested
 witness       tells a peer that sees an outage what the registry says to this node
+prediction    predicts the result of those steps, for `explain` and `images`
 report        tells `doctor` about registries
 """

@@ -7,9 +7,9 @@ import trio
 
 from fakes.forecasts import cover_gap
 from fakes.lone_resolver import LAYER, ROOT
-from spegel_gossip.diagnostics import forecast
 from spegel_gossip.diagnostics.cover import HeldImage
 from spegel_gossip.diagnostics.forecast import CoverForecaster
+from spegel_gossip.endpoint.resolve import prediction
 from spegel_gossip.endpoint.resolve.decision import decide
 from spegel_gossip.endpoint.resolve.outages.survey import TEST_PULL_MISSES
 from spegel_gossip.endpoint.resolve.outages.survey_queue import MISS_PAUSE
@@ -299,7 +299,7 @@ async def test_a_pull_of_an_image_that_pods_could_not_see_is_not_repeated(start)
 
 async def test_a_forecast_is_made_again_only_when_a_fact_about_its_image_changes(holder, monkeypatch):
     forecaster, decisions = CoverForecaster(holder.resolver, is_paused=lambda: False), []
-    monkeypatch.setattr(forecast, "decide", lambda one: decisions.append(one) or decide(one))
+    monkeypatch.setattr(prediction, "decide", lambda one: decisions.append(one) or decide(one))
 
     async def gap():
         (found,) = await forecaster.forecast([HeldImage(APP, ROOT)])

@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 import trio
 
+from fakes.forecasts import cover_gap
 from fakes.lone_resolver import LAYER, ROOT
 from spegel_gossip.endpoint.reasons import DeclineReason
 from spegel_gossip.endpoint.resolve.outages.evidence import TEST_INTERVAL
@@ -150,6 +151,20 @@ async def test_what_a_witness_has_seen_still_holds_in_a_later_outage(start, resu
     assert (await node.resolver.preview(APP)).candidate.digest == ROOT
     assert await node.attempts(2) == [result is SAME] * 2
     assert await node.is_resolved_by_cluster(pinned(APP, ROOT)) == (result is not DENIED)
+
+
+async def test_a_tag_that_a_witness_has_seen_move_is_forecast_to_have_no_cover(start):
+    node = start(policy="fallback")
+    node.hold(APP)
+    await node.finish_pull(APP)
+    await trio.sleep(1)
+    assert await cover_gap(node.resolver, APP, ROOT) == "covered"
+    node.result = MOVED
+
+    await witness_on(node)()
+    await trio.sleep(1)
+
+    assert await cover_gap(node.resolver, APP, ROOT) == "contradicted"
 
 
 @pytest.mark.parametrize("policy", ["public", "fallback"])
