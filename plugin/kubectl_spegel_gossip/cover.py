@@ -4,6 +4,7 @@ The mirrors predict each image's cover, as in `images`. This command adds what o
 a pod's own login has a grant, and which nodes have no mirror.
 """
 
+import re
 import shlex
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -15,7 +16,7 @@ from typing import Final
 import click
 
 from kubectl_spegel_gossip import session
-from kubectl_spegel_gossip.earning import PREFETCH, Attempt, Earning
+from kubectl_spegel_gossip.earning import Attempt, Earning
 from kubectl_spegel_gossip.kubectl import ForbiddenError, Json, Kubectl
 from kubectl_spegel_gossip.left_out import LeftOut
 from kubectl_spegel_gossip.output import (
@@ -51,8 +52,9 @@ _BY_LOGIN: Final = frozenset({"known-logins", "no-login"})
 
 _NOT_HELD: Final = (
     "no node has this image, or a filter excludes it from the mirror",
-    f"while the registry is up, run {PREFETCH}",
+    f"while the registry is up, run `{PROGRAM} prefetch IMAGE`",
 )
+_PREFETCH: Final = re.compile(rf"`{PROGRAM} prefetch [^`]+")
 _ASK_DOCTOR: Final = f"run `{PROGRAM} doctor`"
 
 
@@ -131,25 +133,19 @@ def cover(target: Target, *, all_namespaces: bool, is_dry_run: bool, as_json: bo
     kubectl = target.kubectl
     namespace = None if all_namespaces else target.namespace or kubectl.default_namespace
     mirrors = target.on_node(None)
-    pods = kubectl.items("pods", "--show-managed-fields", namespace=namespace)
-    listed = {kind: kubectl.items_if_allowed(f"{kind}s", namespace=namespace) for kind in WORKLOAD_KINDS}
-    if not (pods or any(listed.values())):
-        raise click.ClickException(f"there is no pod in namespace {namespace}: give another with -n, or -A")
-    accounts = kubectl.items_if_allowed("serviceaccounts", namespace=namespace)
-    nodes = kubectl.items_if_allowed("nodes")
-    others = {"serviceaccounts": accounts, "nodes": nodes}
-    everything = {f"{kind}s": found for kind, found in listed.items()} | others
-    unread = [resource for resource, found in everything.items() if found is None]
-    left_out = LeftOut(mirrors.release, nodes, pods)
+    needs, left_out, unread = _read_needs(kubectl, namespace, mirrors.release)
     predict = partial(_predict, kubectl, mirrors.mirrors, left_out)
     prediction = predict()
-    needs = needs_of(*_without_own(pods, listed, mirrors.release), accounts or [], left_out.confining)
     print_line(f"checking {format_count(len({need.image for need in needs}), 'image')}", err=True)
     read_secret = cache(partial(_read_secret, kubectl))
-    keyrings = {need: keyring_of(need, read_secret) for need in needs}
+    # The mirror's own image gets no verdict. It earns cover too, because the alert counts every image in use.
+    own = [one.pod for one in mirrors.release.mirrors if namespace in {None, one.namespace}]
+    keyrings = {
+        need: keyring_of(need, read_secret) for need in (*needs, *needs_of(own, [], [], left_out.confining))
+    }
     due = {
         need: row
-        for need in needs
+        for need in keyrings
         if (row := prediction.row_of(need.image)) and _may_need_grant(row) and keyrings[need].is_usable
     }
     earning, attempts = Earning(kubectl, is_dry_run=is_dry_run), dict[Need, Attempt]()
@@ -167,6 +163,26 @@ def cover(target: Target, *, all_namespaces: bool, is_dry_run: bool, as_json: bo
         _print_gaps(verdicts)
         _print_promise(verdicts, namespace, left_out.names, unread)
     return int(not all(verdict.is_covered for verdict in verdicts))
+
+
+def _read_needs(
+    kubectl: Kubectl, namespace: str | None, release: Release
+) -> tuple[list[Need], LeftOut, list[str]]:
+    """Also return the resources that the user may not list."""
+    pods = kubectl.items("pods", "--show-managed-fields", namespace=namespace)
+    unread = []
+
+    def read(resource: str, where: str | None) -> list[Json] | None:
+        if (found := kubectl.items_if_allowed(resource, namespace=where)) is None:
+            unread.append(resource)
+        return found
+
+    workloads = {kind: read(f"{kind}s", namespace) for kind in WORKLOAD_KINDS}
+    if not (pods or any(workloads.values())):
+        raise click.ClickException(f"there is no pod in namespace {namespace}: give another with -n, or -A")
+    accounts = read("serviceaccounts", namespace) or []
+    left_out = LeftOut(release, read("nodes", None), pods)
+    return needs_of(*_without_own(pods, workloads, release), accounts, left_out.confining), left_out, unread
 
 
 def _without_own(
@@ -247,11 +263,10 @@ def _judge(
 def _filled_in(remedy: str, need: Need, keyring: Keyring) -> str:
     """Make the commands in a remedy work as they are printed."""
     secret = f" --secret {need.namespace}/{keyring.source}" if keyring.source else ""
-    return (
-        remedy.replace("`spegel-gossip ", f"`{PROGRAM} ")
-        .replace(" --secret NAMESPACE/NAME", secret)
-        .replace(" IMAGE", f" {shlex.quote(need.image)}")
+    remedy = remedy.replace("`spegel-gossip ", f"`{PROGRAM} ").replace(
+        " IMAGE", f" {shlex.quote(need.image)}"
     )
+    return _PREFETCH.sub(lambda command: command[0] + secret, remedy)
 
 
 def _gap(

@@ -23,9 +23,6 @@ At the limit, the command no longer pulls with that login.
 MAX_NODES: Final = 3
 """Nodes that are asked about one image, if the earlier nodes cannot pull it. At the limit, it stays a gap."""
 
-PREFETCH: Final = f"`{PROGRAM} prefetch IMAGE --secret NAMESPACE/NAME`"
-"""`cover.py` fills in the words in capitals, here and in the other remedies."""
-
 _AGAIN: Final = "run this command again"
 _IN_OUTAGE: Final = (
     f"{_AGAIN} when the registry is up; until then, only the policy `fallback` in "
@@ -41,7 +38,7 @@ _STOPS: Final = {
 _OF_THE_NODE: Final = {
     "not-stored": (
         "no node that was asked has pulled this image, although a node may have a copy",
-        f"run {PREFETCH}",
+        f"run `{PROGRAM} prefetch IMAGE`",
     ),
     "unavailable": ("{detail}", f"see `{PROGRAM} doctor`"),
     "unsupported": ("{detail}", f"see `{PROGRAM} doctor`"),

@@ -90,6 +90,8 @@ def cover(cluster, plugin):
     def run(*pods, flags=()):
         own = [mirror_pod("n1"), mirror_pod("n2")]
         own[0]["metadata"]["ownerReferences"] = [{"uid": "mirror"}]
+        own[0]["spec"]["containers"][0]["image"] = "r.io/mirror:v1"
+        own[0]["spec"]["imagePullSecrets"] = [{"name": "own"}]
         cluster.set(pods=[*own, *pods])
         return plugin.run("cover", "-A", *flags)
 
@@ -269,6 +271,16 @@ def test_templates_that_start_no_more_pods_and_the_mirrors_own_do_not_count(clus
     )
 
     assert json.loads(cover(flags=["--json"]).stdout)["images"] == []
+
+
+def test_the_mirrors_own_image_earns_cover_but_gets_no_verdict(cluster, mirrors, cover):
+    cluster.set(
+        secrets=[secret("own", "right") | {"metadata": {"name": "own", "namespace": "spegel-gossip"}}]
+    )
+    mirrors.rows = [row("r.io/mirror:v1")]
+
+    assert json.loads(cover(flags=["--json"]).stdout)["images"] == []
+    assert mirrors.pulls == [("n1", f"r.io/mirror@{OLD}", "right")]
 
 
 def test_an_image_that_no_node_has_gets_the_command_that_pulls_it(cluster, mirrors, cover):
