@@ -180,16 +180,16 @@ def _no_images(pattern: str | None, *, in_use: bool, uncovered: bool, at_risk: b
 
 
 def _print_remedies(rows: Sequence[ClusterImageShape]) -> None:
-    """Print each remedy once, after the images that need it."""
-    groups: dict[str, list[ClusterImageShape]] = {}
+    """Print each remedy once, after the images that need it. A command names the first of them."""
+    groups: dict[tuple[str, str], list[ClusterImageShape]] = {}
     for row in rows:
         if row["remedy"]:
-            groups.setdefault(row["remedy"], []).append(row)
-    for remedy, group in sorted(groups.items(), key=lambda item: -len(item[1]))[:MAX_LISTED]:
+            groups.setdefault((row["cause"], row["remedy"].replace(row["name"], "")), []).append(row)
+    for group in sorted(groups.values(), key=len, reverse=True)[:MAX_LISTED]:
         names = format_names(list(dict.fromkeys(row["name"] for row in group)), shown=2)
         print_line(err=True)
         print_line(f"{group[0]['reason']}: {names}", err=True)
-        print_line(INDENT + remedy, err=True)
+        print_line(INDENT + group[0]["remedy"], err=True)
     if len(groups) > MAX_LISTED:
         print_line(err=True)
         print_line(f"use --json or a PATTERN to see all {len(groups):,} remedies", err=True)

@@ -28,18 +28,18 @@ class PolicySettings(Protocol):
 
 _EARN: Final = "`kubectl spegel-gossip cover -A`"
 _ALLOW_TAG: Final = "{tag}; except under the policy `login`, nobody then checks a secret for this tag"
-_PULL_TAG: Final = "while the registry is up, `prefetch` the tag on a node of each platform"
+_PREFETCH: Final = "while the registry is up, run `spegel-gossip prefetch {image}`"
 _LIST_AGAIN: Final = "list the images again in a minute"
 _ASK_DOCTOR: Final = "run `spegel-gossip doctor --cluster`, and follow its check "
 
 _REMEDIES: Final = {
     CoverGap.OLD_RELEASE: "upgrade the mirror to the same release on all nodes",
-    CoverGap.UNASSESSED: "ask `spegel-gossip explain` about this image, on a node that lacks it",
+    CoverGap.UNASSESSED: "run `spegel-gossip explain {image}` on a node that lacks the image",
     CoverGap.PUBLISHING: _LIST_AGAIN,
-    CoverGap.UNOFFERED: "pull the tag again while the registry is up",
+    CoverGap.UNOFFERED: _PREFETCH,
     CoverGap.INCOMPLETE: (
-        "while the registry is up, pull the image on a node that lacks it, as `prefetch` does; the check "
-        "`layers-kept` of `doctor` says why layers are missing"
+        f"{_PREFETCH}, so that a node that lacks the image pulls it; the check `layers-kept` of `doctor` "
+        "says why layers are missing"
     ),
     CoverGap.WITHHELD: (
         "if the image shares a layer with an image that your filters exclude, `prefetch` it on a node "
@@ -55,7 +55,7 @@ _REMEDIES: Final = {
         "start the mirror on the nodes named, or open the peer port for TCP and UDP between all nodes; "
         "`spegel-gossip doctor --cluster` has the details"
     ),
-    CoverGap.PLATFORM: "while the registry is up, `prefetch` the image on a node of that platform",
+    CoverGap.PLATFORM: _PREFETCH,
     CoverGap.NO_KEY: f"{_ASK_DOCTOR}`access`; or, to check no secret, {{fallback}}",
     CoverGap.UNDETECTED: f"{_ASK_DOCTOR}`registry`; in an outage, run {{declare}}",
     CoverGap.BYPASS: f"{_ASK_DOCTOR}`hosts-read`; your list of mirrored registries may also lack this one",
@@ -77,8 +77,8 @@ _REMEDIES: Final = {
     CoverGap.BLOCKED: "lift the block in the registry, and pull the image again",
     CoverGap.TAG_POLICY: _ALLOW_TAG,
     CoverGap.POLICY_REGISTRY: f"if the image should have cover, {{login}}, and then run {_EARN}",
-    CoverGap.CONTRADICTED: _PULL_TAG,
-    CoverGap.MOVED: _PULL_TAG,
+    CoverGap.CONTRADICTED: _PREFETCH,
+    CoverGap.MOVED: _PREFETCH,
     CoverGap.PAUSED: "run `spegel-gossip resume`",
 }
 
@@ -93,6 +93,7 @@ def remedy_for(gap: CoverGap, name: Reference, settings: PolicySettings) -> str:
         login=how_to_set({"--resolve-policy": _with_policy(name, ResolvePolicy.LOGIN, settings)}),
         fallback=how_to_set({"--resolve-policy": _with_policy(name, ResolvePolicy.FALLBACK, settings)}),
         tag=how_to_set({"--tag-policy": _with_tags([name], settings)}),
+        image=name,
         declare=start_command(name.registry),
     )
 

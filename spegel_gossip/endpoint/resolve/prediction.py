@@ -22,7 +22,7 @@ from spegel_gossip.oci.resolve_policy import ResolvePolicy
 
 
 @dataclass(frozen=True, slots=True)
-class Prediction:
+class PredictedPull:
     choice: Choice
     situation: Situation
     decision: NameDecision
@@ -38,7 +38,7 @@ class Predictor:
 
     async def predict(
         self, name: Reference, assume: Callable[[Situation], Situation], *, has_known_login: bool = True
-    ) -> Prediction:
+    ) -> PredictedPull:
         """`assume` adds every input that would cost a request.
 
         With `has_known_login`, the pull has one of the logins with a grant, if there are any.
@@ -54,7 +54,7 @@ class Predictor:
             situation = replace(situation, is_entitled=is_entitled)
         decision = decide(situation)
         assert isinstance(decision, NameDecision)  # noqa: S101 - every input has been assumed
-        return Prediction(choice, situation, choice.explain(decision), needs_login)
+        return PredictedPull(choice, situation, choice.explain(decision), needs_login)
 
     async def is_blocked(self, name: Reference, manifest: Digest) -> bool:
         """Return whether the registry's block would keep a manifest from a pull that the cluster resolves."""

@@ -251,6 +251,15 @@ async def test_the_list_narrows_to_the_images_in_use_and_gives_the_remedy(cluste
     assert "\n\nnot public: " in err
 
 
+async def test_images_with_one_gap_share_a_remedy_whose_command_names_the_first(cluster, cli):
+    cluster.members[0].images = encode([held_image(number, is_complete=False) for number in (1, 2)])
+
+    _, _, err = await cli("images")
+
+    assert err.count("prefetch") == 1
+    assert f"`spegel-gossip prefetch {held_image(1).name}`" in err
+
+
 async def test_a_member_behind_a_firewall_makes_cover_unknown(cluster, cli):
     cluster.members[0].images = encode([held_image(1)])
     await cluster.add("n2", has_reports=False)
