@@ -54,7 +54,9 @@ def test_an_air_gap_needs_the_policy_that_the_diagnostics_name(bench):
     bench.import_image("v1", image := images.image(next(SEEDS)))
     name, puller = bench.name("v1"), bench.puller
     rule = rf"^registry\.lab/{bench.repository}$=cluster"
-    wait_until(lambda: "in an air gap, the rule `.*=cluster`" in bench.findings(bench.holder), what="the note")
+    wait_until(
+        lambda: "in an air gap, the rule `.*=cluster`" in bench.findings(bench.holder), what="the note"
+    )
 
     assert bench.compare("v1") == REFUSED
 
