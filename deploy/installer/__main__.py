@@ -29,8 +29,9 @@ from installer.nodes import (
     selected_nodes,
     supported_nodes,
 )
+from installer.peer_port import try_new_port, without_hold
 from installer.pods import COMMAND_LABEL
-from installer.release import installed_values, mirror_of, render_mirror, render_release
+from installer.release import daemonset_of, installed_values, mirror_of, render_mirror, render_release
 from installer.rollout import roll_out
 from installer.trial import confinement, forget_trials, is_trial, trial_node, try_on_one_node, without_trial
 from installer.values import (
@@ -91,7 +92,7 @@ def install(
     with tempfile.TemporaryDirectory() as directory:
         installed = Path(directory, "installed.yaml")
         suggested = Path(directory, "suggested.yaml")
-        kept = without_trial(kept_values or {})
+        kept = without_hold(without_trial(kept_values or {}))
         installed.write_text(json.dumps(kept, ensure_ascii=False), "utf-8")
         suggested.write_text(json.dumps(detect_values(all_nodes)))
         given = [
@@ -168,6 +169,8 @@ def install(
             confined = [*chart, *confinement(first, mirror, is_only_node=len(selected) == 1)]
             try_on_one_node(cluster, confined, first, timeout)
             step("installing on all nodes")
+        if not is_first:
+            try_new_port(cluster, chart, daemonset_of(release), timeout, stranded=stranded)
         roll_out(cluster, chart, timeout, stranded=stranded)
         forget_trials(cluster)
 

@@ -70,7 +70,11 @@ def render_mirror(cluster: Cluster, chart: Sequence[str]) -> Pod:
 
 
 def mirror_of(release: Sequence[Manifest]) -> Pod:
-    return next(dict(one["spec"]["template"]) for one in release if one["kind"] == "DaemonSet")
+    return dict(daemonset_of(release)["spec"]["template"])
+
+
+def daemonset_of(release: Sequence[Manifest]) -> Manifest:
+    return next(one for one in release if one["kind"] == "DaemonSet")
 
 
 def render_release(cluster: Cluster, chart: Sequence[str]) -> list[Manifest]:

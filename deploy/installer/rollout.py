@@ -123,6 +123,18 @@ def roll_out(
     # The cause may have been fixed, but the kubelet waits up to five minutes before it tries again.
     if failed := {failure.pod for failure in failures(old)}:
         cluster.delete_pods(*failed)
+    follow_rollout(cluster, timeout, stranded=stranded, old=old, unready_before=unready_before)
+
+
+def follow_rollout(
+    cluster: Cluster,
+    timeout: float,
+    *,
+    stranded: Collection[str],
+    old: Sequence[Pod] = (),
+    unready_before: Collection[str] = (),
+) -> None:
+    """Wait until the mirror runs on every ready node. `old` are the pods from before the release's change."""
     new_pods = _NewPods(cluster, old)
     state = ""
     deadline = time.monotonic() + timeout

@@ -10,6 +10,7 @@ import click
 
 from installer import RELEASE, Node, Pod, step
 from installer.cluster import Cluster, run
+from installer.peer_port import is_held
 from installer.pods import MIRROR_SELECTOR, Failure, doctor, run_pod
 from installer.release import deletion_argv, earlier_revisions, render_mirror, values_of
 from installer.rollout import roll_out
@@ -124,10 +125,11 @@ def _was_resolved(failure: Failure) -> bool:
 
 
 def forget_trials(cluster: Cluster) -> None:
-    """Delete finished trials from Helm's history, because a rollback to one would leave a single mirror."""
+    """Delete finished trials from Helm's history, because a rollback to one would reach a single node."""
     try:
         for revision in earlier_revisions(cluster):
-            if is_trial(values_of(cluster, f"--revision={revision}")):
+            values = values_of(cluster, f"--revision={revision}")
+            if is_trial(values) or is_held(values):
                 remedy = f"do not roll back to revision {revision}"
                 run(*deletion_argv(cluster, revision), remedy=remedy, capture=True)
     except click.ClickException as exc:

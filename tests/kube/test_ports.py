@@ -4,16 +4,19 @@ import socket
 
 import pytest
 
+from kube.documents import command
 from kube.objects import scheduled_pod
-from kube.release import IMAGE, Release
+from kube.release import IMAGE, NAME, NAMESPACE, Release
 from kubelab.archives import program_image
 from kubelab.programs import program
 from kubelab.runtime import PAUSE_IMAGE
 from lab.images import MIB
 from lab.node import MIRROR_PORT
-from lab.process import wait_until
+from lab.process import CommandError, wait_until
 
 pytestmark = pytest.mark.matrix
+
+MOVED_PORT = 21701
 
 
 def names_port(node, port):
@@ -77,3 +80,25 @@ def test_a_running_cluster_moves_to_other_ports(cluster, release):
     release.wait_holder(second, reference, first.name)
     second.pull(reference)
     assert {one.client for one in cluster.registry.requests() if one.is_blob} == {first.address}
+
+
+def test_the_installer_stops_at_the_first_node_while_the_new_peer_port_is_closed(cluster, release):
+    install = f"{command('README.md', 'scripts/install')} --set service.router.port={MOVED_PORT}"
+    before = {name: pod["metadata"]["uid"] for name, pod in release.pods().items()}
+    for node in cluster.nodes:
+        for protocol in ("tcp", "udp"):
+            node.namespace.close_port(MOVED_PORT, protocol)
+
+    try:
+        with pytest.raises(CommandError, match=f"Allow UDP and TCP port {MOVED_PORT} "):
+            cluster.shell(install)
+        assert sum(pod["metadata"]["uid"] != before[name] for name, pod in release.pods().items()) == 1
+    finally:
+        for node in cluster.nodes:
+            node.namespace.heal()
+    cluster.shell(install)
+
+    assert all(pod["metadata"]["uid"] != before[name] for name, pod in release.pods().items())
+    assert (
+        cluster.get("daemonset", NAME, "-n", NAMESPACE)["spec"]["updateStrategy"]["type"] == "RollingUpdate"
+    )
