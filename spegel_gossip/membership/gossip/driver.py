@@ -271,6 +271,7 @@ class Gossip:
                 self._expected(),
                 self._tcp_watch.failures(),
                 self._engine.conflicts,
+                own_port=self.own.record.addresses[0].port,
                 local_health=self._engine.local_health,
             ),
             *self._inbound.findings(self.own.record.addresses),

@@ -44,6 +44,7 @@ def membership_findings(
     failures: Sequence[TcpFailure],
     conflicts: Sequence[NameConflict],
     *,
+    own_port: int,
     local_health: int = 0,
 ) -> Iterator[Finding]:
     others = [detail for detail in details if detail.member.name != own_name]
@@ -51,8 +52,8 @@ def membership_findings(
     network = [*_tcp_findings(live, failures), *_udp_findings(live, failures)]
     yield from network
     if local_health > POOR_HEALTH and all(finding.level is Level.OK for finding in network):
-        yield from _explain_poor_health(live)
-    yield _dead(died(details), live)
+        yield from _explain_poor_health(live, own_port)
+    yield _dead(died(details), live, own_port)
     yield _name_conflicts(own_name, conflicts, live)
     yield _clocks(live)
 
@@ -105,7 +106,7 @@ def _is_silent(detail: MemberDetail) -> bool:
     return detail.missed_acks > 0 and detail.member.state is MemberState.SUSPECT
 
 
-def _explain_poor_health(live: Sequence[MemberDetail]) -> Iterator[Finding]:
+def _explain_poor_health(live: Sequence[MemberDetail], own_port: int) -> Iterator[Finding]:
     """The score falls slowly, so the latest probes say whether its cause remains, and what it is."""
     unanswered = [detail for detail in live if detail.missed_acks]
     if not unanswered:
@@ -115,8 +116,7 @@ def _explain_poor_health(live: Sequence[MemberDetail]) -> Iterator[Finding]:
     if min(ack_ages, default=math.inf) > max(probe_ages, default=0):
         yield Check.MEMBERS.warn(
             f"this node's latest probes got no reply, from {format_names(_names(unanswered))}",
-            f"check this node's network, and allow UDP and TCP port {unanswered[0].address.port} in both "
-            "directions between all nodes",
+            f"check this node's network, and {_open_port(own_port, unanswered[0])}",
             cause="probes of other members get no reply",
         )
     else:
@@ -165,7 +165,15 @@ def died(details: Sequence[MemberDetail]) -> list[MemberDetail]:
     ]
 
 
-def _dead(dead: Sequence[MemberDetail], live: Sequence[MemberDetail]) -> Finding:
+def _open_port(own_port: int, silent: MemberDetail) -> str:
+    """A silent member's last known port may be from before an upgrade that has moved all nodes' ports."""
+    remedy = f"allow UDP and TCP port {own_port} in both directions between all nodes"
+    if silent.address.port == own_port:
+        return remedy
+    return f"{remedy}, or the peer port of {silent.member.name} if that still differs from this node's"
+
+
+def _dead(dead: Sequence[MemberDetail], live: Sequence[MemberDetail], own_port: int) -> Finding:
     if not dead:
         return Check.MEMBERS.ok(_ok_summary(live, "are alive"))
     latest = min(dead, key=lambda detail: detail.state_age)
@@ -175,7 +183,7 @@ def _dead(dead: Sequence[MemberDetail], live: Sequence[MemberDetail]) -> Finding
         # It is more likely that this node is isolated than that all others died.
         return Check.MEMBERS.fail(
             f"no other member responds: {format_names(_names(related))}",
-            f"allow UDP and TCP port {latest.address.port} in both directions between all nodes",
+            _open_port(own_port, latest),
             cause="no other member responds",
             age=latest.state_age,
         )
@@ -186,10 +194,12 @@ def _dead(dead: Sequence[MemberDetail], live: Sequence[MemberDetail]) -> Finding
             f"{_ok_summary(live, 'are alive')}; nodes that stopped responding hours ago: "
             f"{format_names(_names(dead))}"
         )
+    opening = f"that UDP and TCP are open to {latest.address}"
+    if latest.address.port != own_port:
+        opening = _open_port(own_port, latest)
     warning = Check.MEMBERS.warn(
         f"{format_names(recent)} stopped responding",
-        f"check that the node is running, and that UDP and TCP are open to {latest.address}; ignore this if "
-        "the node was removed",
+        f"check that the node is running, and {opening}; ignore this if the node was removed",
         age=latest.state_age,
     )
     return replace(warning, about=tuple(recent[:MAX_ABOUT]))

@@ -41,3 +41,22 @@ def test_a_node_with_blocked_tcp_is_reported_until_its_port_opens(lab: Lab, abov
         what="the open port to be found",
         logs=[a.log],
     )
+
+
+@pytest.mark.matrix
+def test_after_the_peer_port_has_moved_doctor_names_the_new_one(lab: Lab) -> None:
+    """The lab's firewall is open only for `PEER_PORT`."""
+    lab.start_nodes()
+    new_port = PEER_PORT + 100
+
+    for node in lab.nodes:
+        node.kill()  # The firewall would keep a node that has moved from hearing of a departure too.
+        seeds = [f"{other.address}:{new_port}" for other in lab.nodes if other is not node]
+        node.start(f"--peer-listen={node.address}:{new_port}", seeds=seeds)
+        node.wait_ready()
+
+    for node in lab.nodes:
+        wait_until(lambda node=node: node.live_members() == [node.name], what="isolation", logs=[node.log])
+        advice = node.doctor("--cluster")[1]
+        assert str(new_port) in advice
+        assert str(PEER_PORT) not in advice

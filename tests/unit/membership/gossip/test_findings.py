@@ -42,14 +42,16 @@ def problems(
     conflicts: tuple[NameConflict, ...] = (),
     local_health: int = 0,
 ) -> list[Finding]:
-    found = membership_findings("node-a", [SELF, *others], failures, conflicts, local_health=local_health)
+    found = membership_findings(
+        "node-a", [SELF, *others], failures, conflicts, own_port=21501, local_health=local_health
+    )
     return [finding for finding in found if finding.level is not Level.OK]
 
 
 def test_a_healthy_cluster_and_a_single_node_report_no_problems() -> None:
     assert problems() == []
     assert problems(B, C, D) == []
-    assert {finding.check for finding in membership_findings("node-a", [SELF, B], (), ())} == {
+    assert {one.check for one in membership_findings("node-a", [SELF, B], (), (), own_port=21501)} == {
         Check.PEER_TCP, Check.PEER_UDP, Check.MEMBERS, Check.NODE_NAME, Check.CLOCK,
     }  # fmt: skip
 
@@ -86,7 +88,9 @@ def test_a_fresh_block_of_both_protocols_names_both_and_not_the_cpu(failures, wa
     not_probed_since = replace(D, last_probe_age=30.0, last_ack_age=30.0)
 
     found = list(
-        membership_findings("node-a", [SELF, *probed, not_probed_since], failures, (), local_health=8)
+        membership_findings(
+            "node-a", [SELF, *probed, not_probed_since], failures, (), own_port=21501, local_health=8
+        )
     )
 
     [remedy] = [one.remedy for one in found if one.remedy]
@@ -121,7 +125,9 @@ def test_the_warning_about_a_dead_member_expires_after_two_hours() -> None:
     gone = replace(gone, state_age=DAY / 2)
     assert problems(gone, C) == []
     [said] = [
-        one for one in membership_findings("node-a", [SELF, gone, C], (), ()) if one.check is Check.MEMBERS
+        one
+        for one in membership_findings("node-a", [SELF, gone, C], (), (), own_port=21501)
+        if one.check is Check.MEMBERS
     ]
     assert said.summary.endswith("stopped responding hours ago: node-b")
     [finding] = problems(gone, recent, C)
@@ -174,3 +180,13 @@ def test_clock_skew_is_attributed_to_the_outlier(offsets: tuple[float, ...], who
 
 def test_a_name_conflict_ends_when_the_other_node_has_joined_under_a_new_name() -> None:
     assert problems(B, conflicts=(NameConflict(B.address, 7),)) == []
+
+
+@pytest.mark.parametrize("others", [[B], [B, C]], ids=["one", "all"])
+def test_the_port_of_a_member_that_died_before_the_port_moved_is_not_to_be_opened(others) -> None:
+    dead = [member(one.member.name, MemberState.DEAD) for one in others]
+
+    (finding,) = problems(*(replace(one, address=Address(one.address.host, 29501)) for one in dead))
+
+    assert "port 21501" in finding.remedy
+    assert "29501" not in finding.remedy
