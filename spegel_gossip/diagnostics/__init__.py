@@ -4,6 +4,7 @@ Diagnostics only listen: a pull behaves the same if their tasks are dead or rais
 
 inspected   the components that diagnostics read
 checks      readiness, and checks that span components
+cpu_shortage  the check and the advice for a mirror that waits for a CPU
 pull_log    logs each pulled image
 mirror_use  whether the runtime uses the mirror, and why not
 callers     whether the mirror can tell users and pods from the node's services

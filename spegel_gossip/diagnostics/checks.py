@@ -33,7 +33,7 @@ MAX_REMEDIES = 3
 STALL_WARNING_INTERVAL = 900.0
 """Seconds for which `doctor` keeps warning after the process stalled or ran out of a resource."""
 
-_WARNING_ENDS = f"the warning ends {STALL_WARNING_INTERVAL / 60:.0f} minutes after the last time"
+WARNING_ENDS = f"the warning ends {STALL_WARNING_INTERVAL / 60:.0f} minutes after the last time"
 
 FILES_INTERVAL = 15.0
 FILES_TIMEOUT = 2.0
@@ -184,7 +184,7 @@ class NodeChecks:
             yield Check.NODE.warn(
                 f"this process ran out of {shortage().resource}; pulls bypass the mirror during a shortage",
                 "raise the limit of the mirror's service or pod, or find the program that uses them up; "
-                + _WARNING_ENDS,
+                + WARNING_ENDS,
                 age=age,
             )
 
@@ -227,7 +227,7 @@ class NodeChecks:
             return Check.NODE.warn(
                 f"this process stalled for {self._stall_seconds:.0f} s ({age:.0f} s ago); "
                 "peers may consider this node dead",
-                f"check for a paused machine or container, or CPU starvation; {_WARNING_ENDS}",
+                f"check for a paused machine or container, or CPU starvation; {WARNING_ENDS}",
                 cause="the process stalled recently",
             )
         return Check.NODE.ok("the node is running and responsive")

@@ -28,6 +28,9 @@ class CpuDelay(NamedTuple):
     throttled: float
     """The mirror had, or may have, used up its CPU limit. On some kernels, `waiting` includes this time."""
 
+    sees_limit: bool = True
+    """Whether `throttled` is the kernel's count, and not only an upper bound."""
+
 
 class Contention:
     def __init__(self) -> None:

@@ -18,5 +18,6 @@ Uploading:
     integrity   checks a copy that a reader suspects
 
 `swarm` drives the engine of `spegel_gossip.swarm`. `saved_history` keeps its measurements across restarts.
-`cpu_delay` reads how long the mirror waits for a CPU. `config` has the limits, and `metrics` the counters.
+`cpu_delay` reads how long the mirror waits for a CPU, and `cpu_history` remembers when it did.
+`config` has the limits, and `metrics` the counters.
 """

@@ -22,7 +22,7 @@ def read_cpu_delay(proc: str = "/proc", cgroups: str = "/sys/fs/cgroup") -> CpuD
             return CpuDelay(waiting, _throttled_seconds(proc, cgroups))
         except OSError:
             # Without a view of the cgroup, any wait beside an idle CPU may be due to a limit.
-            return CpuDelay(waiting, _idle_seconds(proc))
+            return CpuDelay(waiting, _idle_seconds(proc), sees_limit=False)
     except OSError, ValueError, LookupError:
         return None
 

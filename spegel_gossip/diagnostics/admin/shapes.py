@@ -758,6 +758,12 @@ class PullShape(TypedDict):
     failed_peers: NotRequired[dict[str, str]]
     """Why a transfer from a peer ended early, by the peer's name."""
 
+    cpu_wait: NotRequired[float]
+    """The part of `seconds` for which the mirror had work, but no CPU."""
+
+    cpu_remedy: NotRequired[str]
+    """What would give the mirror on this node enough CPU time, if `cpu_wait` is too long."""
+
 
 class ExplainShape(TypedDict):
     """Where a pull of an image would get each blob, and why."""

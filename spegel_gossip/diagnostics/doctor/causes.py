@@ -341,6 +341,7 @@ CAUSES: Final = (
         "check the network path to {peers}{sharing}, and run `doctor {image}` there",
         basis=Basis.PACE,
     ),
+    CauseRule("slow-cpu", "the mirror waited {seconds} s for a CPU", "{remedy}", basis=Basis.PACE),
     CauseRule("slow-unpacking", "unpacking is slow", "{remedies}", basis=Basis.PACE),
     CauseRule(
         "unpack-failed",

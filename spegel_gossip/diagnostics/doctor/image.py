@@ -218,7 +218,10 @@ def _platform_mismatch(explained: ExplainShape, machine: str) -> Finding | None:
 def _last_pull(explained: ExplainShape, pull: PullShape, check_registry: CheckRegistry) -> Finding:
     seconds, state, summary = pull["seconds"], pull["state"], _describe(explained, pull)
     age = pull["age"] if state == "whole" else None
-    is_slow = seconds >= SLOW_SECONDS and pull["upstream"] + pull["peers"] < SLOW_RATE * seconds
+    lacks_cpu = _lacks_cpu(pull)
+    is_slow = lacks_cpu or (
+        seconds >= SLOW_SECONDS and pull["upstream"] + pull["peers"] < SLOW_RATE * seconds
+    )
     if state == "failed":
         cause = image_cause("unpack-failed")
         return warning(cause, f"{cause.reason}: {summary}")
@@ -243,6 +246,8 @@ def _last_pull(explained: ExplainShape, pull: PullShape, check_registry: CheckRe
         cause = image_cause("stalled")
     elif not is_slow:
         return replace(Check.IMAGE.ok(summary), age=age)
+    elif lacks_cpu:
+        cause = image_cause("slow-cpu", seconds=f"{pull['cpu_wait']:.0f}", remedy=pull["cpu_remedy"])
     elif not peers:
         cause = image_cause("slow-registry")
     elif is_registry_bound:
@@ -252,6 +257,12 @@ def _last_pull(explained: ExplainShape, pull: PullShape, check_registry: CheckRe
     # The mirror does not learn that a pull has failed, as it does on a full disk.
     doubt = "" if state == "whole" else ", unless the pull has failed"
     return warning(cause, f"{cause.reason}{doubt}: {summary}", age=age)
+
+
+def _lacks_cpu(pull: PullShape) -> bool:
+    """Only the bytes from peers pass through the mirror."""
+    is_long = pull["seconds"] + pull["unpacking"] >= SLOW_SECONDS
+    return is_long and bool(pull["senders"]) and pull.get("cpu_wait", 0.0) > pull["seconds"] / 2
 
 
 def _unpacking_remedy(explained: ExplainShape) -> str:

@@ -34,7 +34,9 @@ def read(root, cgroup, files, schedstat="7000000000 3000000000 42\n"):
     ],
 )
 def test_both_delays_are_read(tmp_path, cgroup, files, throttled):
-    assert read(tmp_path, cgroup, files) == pytest.approx(CpuDelay(3, throttled))
+    delay = read(tmp_path, cgroup, files)
+
+    assert delay == pytest.approx(CpuDelay(3, throttled, sees_limit="proc/stat" not in files))
 
 
 @pytest.mark.parametrize(

@@ -14,6 +14,7 @@ from spegel_gossip.interfaces.content import BlobAdded
 from spegel_gossip.interfaces.routing import OPEN_PORTS, FetchLeasedError, NoHolderError
 from spegel_gossip.ledger.pulls import Ledger, LedgerListener
 from spegel_gossip.oci.digest import Digest
+from spegel_gossip.transfer.cpu_history import CpuHistory
 
 BLOB, MIB = Digest.of(b"a blob that everybody wants"), 1 << 20
 
@@ -37,6 +38,7 @@ async def explain(
         lookup=node.lookup,
         gossip=SimpleNamespace(get=lambda _name: None, members=lambda: (), tcp_failure=lambda _name: None),
         ledger=ledger or Ledger(store.blobs(), store.partials(), LedgerListener()),
+        swarm=SimpleNamespace(cpu_history=CpuHistory()),
         declarations=SimpleNamespace(is_paused=lambda: False),
         fetcher=SimpleNamespace(fetch_manifest=fetch_manifest),
     )
