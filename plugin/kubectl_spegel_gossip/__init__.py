@@ -17,6 +17,7 @@ obstacles   what else keeps a pod from running, such as a volume, a crash or its
 pod_facts   reads single times and reasons from a pod's status and events
 mirror_account  reads the mirror's account from its JSON
 diagnosis   combines those accounts, and explains a slow pull
+asking      has containerd ask the registry again, if it has hidden the registry's error
 failure     ranks the evidence about a failed pull
 causes      the table of the causes of a failed pull
 common_causes  the remedies that the mirror gives too

@@ -54,6 +54,9 @@ class Diagnosis:
     remedy: str
     error: str
     cause: str
+    asked_with: str
+    registry_error: str
+    is_inferred: bool
     is_sandbox: bool
     bypass: str
     bypass_remedy: str
@@ -104,6 +107,9 @@ def diagnose(
         remedy=answer.remedy,
         error=pull.error,
         cause=answer.cause,
+        asked_with=answer.asked_with,
+        registry_error=answer.registry_error,
+        is_inferred=answer.is_inferred,
         is_sandbox=pull.is_sandbox,
         bypass=unhelped.reason,
         bypass_remedy=unhelped.remedy,

@@ -70,6 +70,8 @@ def doctor(
     arguments = flags if image is None else [*flags, "--", image]
     if bundle is not None:
         return _write_bundle(target, bundle, arguments, as_json=as_json)
+    if cluster:
+        target = target.with_all_mirrors()
     _require_release(target, as_json=as_json)
     if image is not None or (target.node and not cluster):
         return _check_node(target, arguments, as_json=as_json)
@@ -366,7 +368,7 @@ def _node_finding(check: str, level: str, summary: str, remedy: str) -> Json:
 
 def _check_stopped_node(target: Target, *, as_json: bool) -> int:
     added = _added_findings(target, target.node or "")
-    pods = _check_pods(target, target.kubectl.items_if_allowed("nodes"))
+    pods = _check_pods(target.with_all_mirrors(), target.kubectl.items_if_allowed("nodes"))
     problems = [problem for problem in pods.problems if problem.node == target.node]
     if not (problems or added):
         _ = target.mirrors  # raises the error for an unknown node

@@ -6,19 +6,29 @@ from functools import cached_property
 from http import HTTPStatus
 from typing import Final
 
-from kubectl_spegel_gossip.causes import BY_CODE, FOUND_SINCE, NEXT_ATTEMPT, Cause, cause_of, furthest
+from kubectl_spegel_gossip.causes import (
+    BY_CODE,
+    ENTRY_CERTIFICATE,
+    FOUND_SINCE,
+    NEXT_ATTEMPT,
+    RECOVERED,
+    Cause,
+    cause_of,
+    furthest,
+)
 from kubectl_spegel_gossip.kubectl import Json
 from kubectl_spegel_gossip.kubelet import KubeletPull, PullState
-from kubectl_spegel_gossip.mirror_account import MirrorAccount
+from kubectl_spegel_gossip.mirror_account import MirrorAccount, Question, Reply
 from kubectl_spegel_gossip.output import format_count, format_names, format_seconds
 from kubectl_spegel_gossip.pod_login import PodLogin
 from kubectl_spegel_gossip.pull_error import Phase, PullError, attempts_in, shortened
-from kubectl_spegel_gossip.pull_secrets import full_name
+from kubectl_spegel_gossip.pull_secrets import full_name, repository_of
 
 MAX_BACK_OFF: Final = 300.0
 """Seconds after which the kubelet repeats a failed pull at the latest."""
 
 _OUTAGES: Final = {"registry-fails", *(code for code, cause in BY_CODE.items() if cause.is_outage)}
+_NO_CONNECTION: Final = {"unreachable", "dns", "proxy"}
 _HUB_HOSTS: Final = {"docker.io": "registry-1.docker.io"}
 
 
@@ -27,6 +37,12 @@ class Answer:
     cause: str = ""
     reason: str = ""
     remedy: str = ""
+
+    asked_with: str = ""
+    """The login with which containerd has asked the registry again, if it has."""
+
+    registry_error: str = ""
+    is_inferred: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -38,13 +54,16 @@ class Evidence:
     node: str
     read_login: Callable[[], PodLogin]
 
+    repeated: Sequence[PullError] = ()
+    """The errors that containerd got when it asked again. They replace the kubelet's."""
+
     @cached_property
     def login(self) -> PodLogin:
         return self.read_login()
 
     @cached_property
     def attempts(self) -> Sequence[PullError]:
-        return attempts_in(self.pull.report)
+        return self.repeated or attempts_in(self.pull.report)
 
     @cached_property
     def error(self) -> PullError:
@@ -52,7 +71,7 @@ class Evidence:
 
     @cached_property
     def cause(self) -> Cause:
-        """The cause that the kubelet's error shows by itself."""
+        """The cause that the error shows by itself."""
         return cause_of(self.error)
 
     @property
@@ -73,38 +92,82 @@ def explain_failure(evidence: Evidence) -> Answer:
     """Return the cause of a failed pull, from the strongest evidence that there is.
 
     1. The kubelet's error is a fact about this pull.
-    2. A probe has no login, and may lack the node's CA or proxy. So it may stand in for an error that is
-       hidden, or say more about the same response, but it never contradicts the error.
-    3. The pace of a download explains only a pull that has not failed, so it does not count here.
-    4. A fact from after the attempt, such as another node's pull, says nothing about that attempt.
-    5. Without evidence, the cause is unknown, and there is no remedy.
+    2. If that error is hidden, containerd asks the registry again, as the pod has.
+    3. A probe has no login, and may lack the node's CA or proxy. So it may say more about the same response,
+       but it never contradicts an error. It stands in for a hidden one only if containerd cannot show it.
+    4. The pace of a download explains only a pull that has not failed, so it does not count here.
+    5. A fact from after the attempt, such as another node's pull, says nothing about that attempt.
+    6. Without evidence, the cause is unknown, and there is no remedy.
     """
     cause, error = evidence.cause, evidence.error
+    if not (cause.is_hidden or (cause.may_hide and not evidence.mirror.absence)):
+        return _explain_error(evidence)
+    if error.is_resolved and (not error.digest or _may_stand_in(evidence.probe, evidence)):
+        # containerd cannot repeat a download, but the probe of a public image has.
+        return _infer(evidence, "")
+    reply = _ask_again(evidence)
+    if reply.obstacle:
+        return _infer(evidence, reply.obstacle)
+    return replace(_explain_reply(evidence, reply), asked_with=evidence.login.sent)
+
+
+def _ask_again(evidence: Evidence) -> Reply:
+    """Ask for the image's name, or else for the digest whose download has failed."""
+    mirror, image, error = evidence.mirror, evidence.pull.image, evidence.error
+    if mirror.ask is None:
+        return Reply(obstacle=mirror.absence or "you may not run commands in the mirror's pod")
+    if (logins := evidence.login.logins) is None:
+        return Reply(obstacle="you may not read the pod's pull secrets")
+    name = f"{repository_of(image)}@{error.digest}" if error.is_resolved else full_name(image)
+    return mirror.ask(Question(image=name, logins=logins, is_download=error.is_resolved))
+
+
+def _explain_reply(evidence: Evidence, reply: Reply) -> Answer:
+    if reply.errors:
+        direct = replace(evidence, repeated=reply.errors, read_login=lambda: evidence.login)
+        return replace(_explain_error(direct), registry_error=direct.error.direct_text)
+    if evidence.error.is_resolved:  # A download can fail although the `HEAD` for it succeeds.
+        return _infer(evidence, "")
+    return _with_context(in_words(RECOVERED, evidence), evidence)
+
+
+def _explain_error(evidence: Evidence) -> Answer:
+    cause, error = evidence.cause, evidence.error
     status = error.status or cause.status
-    probe = evidence.probe if cause.is_hidden or cause.is_outage or status else None
-    test = "a test on another node" if evidence.mirror.absence else "a test"
-    if probe is None:
-        answer = in_words(cause, evidence)
-    elif cause.is_hidden and _may_stand_in(probe, evidence):
+    probe = evidence.probe if cause.is_outage or status else None
+    answer = in_words(cause, evidence)
+    if probe and status and probe["values"].get("status") == str(status):
+        if probe["code"] in cause.refined_by:
+            answer = _of_probe(probe, evidence)
+        elif cause.code == "not-found" and probe["code"] != cause.code:
+            # A cache's 404 outranks the registry's error in containerd, and the probe reports both.
+            answer = _adding(answer, f"{_name_of_probe(evidence)} says: {probe['reason']}")
+        elif (message := probe["values"].get("message")) and not error.message:
+            answer = _adding(answer, f'it tells a test without a login: "{message}"')
+    elif probe and error.direct_text and cause.code == "timeout" and probe["code"] in _NO_CONNECTION:
+        # The mirror gives up sooner than containerd reports that it cannot connect.
         answer = _of_probe(probe, evidence)
-        answer = _adding(answer, f"that is the result of {test}, because the pod's own error is hidden")
-    elif error.is_declined and probe["code"] == "denied":
-        inference = f"the pod's own error is hidden, but {test} reaches the registry, which wants a login"
-        answer = _adding(in_words(BY_CODE["denied"], evidence), f"that is the likely cause: {inference}")
-    elif cause.is_hidden:
-        answer = _adding(in_words(cause, evidence), f"{test} without a login says: {probe['reason']}")
-    elif not status or probe["values"].get("status") != str(status):
-        answer = in_words(cause, evidence)
-    elif probe["code"] in cause.refined_by:
-        answer = _of_probe(probe, evidence)
-    elif cause.code == "not-found" and probe["code"] != cause.code:
-        # A cache's 404 outranks the registry's error in containerd, and the probe reports both.
-        answer = _adding(in_words(cause, evidence), f"{test} without a login says: {probe['reason']}")
-    elif (message := probe["values"].get("message")) and not error.message:
-        answer = _adding(in_words(cause, evidence), f'it tells a test without a login: "{message}"')
-    else:
-        answer = in_words(cause, evidence)
     return _with_context(answer, evidence, probe)
+
+
+def _infer(evidence: Evidence, obstacle: str) -> Answer:
+    """Explain a hidden error by the probe. `obstacle` says why containerd has not asked the registry."""
+    probe, test = evidence.probe, _name_of_probe(evidence)
+    if evidence.cause.may_hide:
+        answer = replace(in_words(ENTRY_CERTIFICATE, evidence), is_inferred=True)
+    elif probe and _may_stand_in(probe, evidence):
+        answer = replace(_of_probe(probe, evidence), is_inferred=True)
+        answer = _adding(answer, f"that is an inference from {test}, because the pod's own error is hidden")
+    else:
+        answer = in_words(evidence.cause, evidence)
+        answer = _adding(answer, f"{test} says: {probe['reason']}") if probe else answer
+    if obstacle:
+        answer = _adding(answer, f"containerd did not ask the registry again, because {obstacle}")
+    return _with_context(answer, evidence, probe)
+
+
+def _name_of_probe(evidence: Evidence) -> str:
+    return "a test without a login" + (" on another node" if evidence.mirror.absence else "")
 
 
 def _found_since(evidence: Evidence) -> str:
@@ -166,11 +229,15 @@ def _host(evidence: Evidence) -> str:
     return evidence.error.host or servers.get(evidence.error.phase, "{}").format(evidence.registry)
 
 
-def _may_stand_in(probe: Json, evidence: Evidence) -> bool:
-    """Return whether a pull with the pod's login would have met what the probe has met."""
-    if probe["code"] == "served" or (evidence.error.is_resolved and not probe["values"].get("digest")):
+def _may_stand_in(probe: Json | None, evidence: Evidence) -> bool:
+    """Return whether a pull with the pod's login has probably met what the probe has met."""
+    error = evidence.error
+    if not probe or probe["code"] == "served" or (error.is_resolved and not probe["values"].get("digest")):
         return False
-    return not (_depends_on_login(probe) and evidence.login.secrets)
+    if not (_depends_on_login(probe) and evidence.login.secrets):
+        return True
+    # Whoever may read the secrets can have containerd try them, and needs no guess about them.
+    return evidence.login.logins is None and error.is_declined and probe["code"] == "denied"
 
 
 def explains_wait(probe: Json) -> bool:
@@ -205,7 +272,7 @@ def _role_of_host(evidence: Evidence) -> str:
     return f"the request went to {error.host}, after a redirect or because of containerd's configuration"
 
 
-def _with_context(answer: Answer, evidence: Evidence, probe: Json | None) -> Answer:
+def _with_context(answer: Answer, evidence: Evidence, probe: Json | None = None) -> Answer:
     """Add what holds for any cause."""
     error, mirror, pull = evidence.error, evidence.mirror, evidence.pull
     if role := _role_of_host(evidence):

@@ -5,6 +5,30 @@ from dataclasses import dataclass, field
 from functools import cached_property
 
 from kubectl_spegel_gossip.kubectl import Json
+from kubectl_spegel_gossip.pull_error import PullError
+from kubectl_spegel_gossip.pull_secrets import Login
+
+
+@dataclass(frozen=True, kw_only=True)
+class Reply:
+    """What containerd got when it asked the registry again. If both fields are empty, it has succeeded."""
+
+    errors: Sequence[PullError] = ()
+    """One for each login."""
+
+    obstacle: str = ""
+    """Why containerd has not asked."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Question:
+    """What containerd is to ask the registry for."""
+
+    image: str
+    """A full name. For a download, it has the digest of the manifest or the layer that has failed."""
+
+    logins: Sequence[Login] = field(repr=False)
+    is_download: bool
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -25,6 +49,9 @@ class MirrorAccount:
 
     If the node has no mirror, the findings may be those of another node.
     """
+
+    ask: Callable[[Question], Reply] | None = None
+    """None if the mirror is absent or forbidden."""
 
     @cached_property
     def _findings(self) -> Sequence[Json]:

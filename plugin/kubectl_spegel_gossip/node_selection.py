@@ -22,6 +22,7 @@ def select_nodes(target: Target, selector: str) -> tuple[str, list[Mirror]]:
     # An empty selector is probably an unset shell variable, and must not mean "all nodes".
     if not selector.strip():
         raise click.BadParameter("it is empty", param_hint="--selector")
+    target = target.with_all_mirrors()
     nodes = target.kubectl.items("nodes", f"--selector={selector}")
     if not nodes:
         raise click.ClickException(f"no node matches {selector}: see `kubectl get nodes --show-labels`")

@@ -4,12 +4,18 @@ The words name Secrets and the registries in them, and never a username or a pas
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from kubectl_spegel_gossip.kubectl import Json, unix_time
 from kubectl_spegel_gossip.output import format_names
-from kubectl_spegel_gossip.pull_secrets import InvalidSecretError, SecretError, logins_for, repository_of
+from kubectl_spegel_gossip.pull_secrets import (
+    InvalidSecretError,
+    Login,
+    SecretError,
+    logins_for,
+    repository_of,
+)
 
 _OF_THE_NODE: Final = (
     "the node's own login (in containerd's configuration or the kubelet's credential provider)"
@@ -23,6 +29,9 @@ class PodLogin:
     secrets: Sequence[str] = ()
     """The pull secrets from which the kubelet may have taken a login."""
 
+    logins: Sequence[Login] | None = field(default=(), repr=False)
+    """The logins that the kubelet tries, or None if the user may not read all of the secrets."""
+
     bad_secret: str = ""
     """Which pull secret the kubelet cannot parse, if its error says that there is one."""
 
@@ -32,6 +41,10 @@ class PodLogin:
     @property
     def source(self) -> str:
         return _named(self.secrets) if self.secrets else _OF_THE_NODE
+
+    @property
+    def sent(self) -> str:
+        return _named(self.secrets) if self.secrets else "no pull secret"
 
 
 SANDBOX_LOGIN: Final = PodLogin(
@@ -49,9 +62,17 @@ def login_for(image: str, secrets: Mapping[str, Json | None], *, missing: Sequen
     created = (secret.get("metadata", {}).get("creationTimestamp") for secret in read.values())
     return replace(
         _describe(image, secrets, missing),
+        logins=_logins(image, [secret for name, secret in secrets.items() if name not in missing]),
         bad_secret=_bad_secret(image, secrets),
         created_at=max(map(unix_time, filter(None, created)), default=0.0),
     )
+
+
+def _logins(image: str, secrets: Sequence[Json | None]) -> list[Login] | None:
+    if None in secrets:
+        return None
+    usable = (secret for secret in secrets if secret and not _problem_of(secret, image))
+    return list(dict.fromkeys(login for secret in usable for login in logins_for(secret, image)))
 
 
 def _bad_secret(image: str, secrets: Mapping[str, Json | None]) -> str:

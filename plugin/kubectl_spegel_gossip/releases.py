@@ -132,10 +132,10 @@ class Release:
 
 def find_releases(kubectl: Kubectl, namespace: str | None) -> list[Release]:
     """Return the releases in one namespace, or in all that the user can see. There is at least one."""
-    if found := _search(kubectl, namespace):
+    if found := search_releases(kubectl, namespace):
         return found
     try:
-        elsewhere = [] if namespace is None else _search(kubectl, None)
+        elsewhere = [] if namespace is None else search_releases(kubectl, None)
     except ForbiddenError:
         elsewhere = []
     if elsewhere:
@@ -150,24 +150,8 @@ def find_releases(kubectl: Kubectl, namespace: str | None) -> list[Release]:
     )
 
 
-def find_only_mirror(
-    kubectl: Kubectl, namespace: str | None, *, name: str | None, node: str
-) -> Mirror | None:
-    """Return the node's mirror of the release `name`, or of any. Return None unless there is exactly one.
-
-    Unlike `find_releases`, this does not list the pods of all nodes, which takes seconds in a large cluster.
-    """
-    try:
-        releases = _search(kubectl, namespace, field_selector("spec.nodeName", node))
-    except ForbiddenError:
-        return None
-    mirrors = [
-        one for release in releases if name is None or release.is_called(name) for one in release.mirrors
-    ]
-    return mirrors[0] if len(mirrors) == 1 else None
-
-
-def _search(kubectl: Kubectl, namespace: str | None, *pod_flags: str) -> list[Release]:
+def search_releases(kubectl: Kubectl, namespace: str | None, *pod_flags: str) -> list[Release]:
+    """Like `find_releases`, but there may be none, and each has only the pods that the flags select."""
     try:
         return _releases_in(kubectl, namespace, *pod_flags)
     except ForbiddenError:

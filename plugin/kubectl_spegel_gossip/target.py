@@ -1,18 +1,19 @@
 """The cluster, the release and the mirrors that a command acts on."""
 
 import sys
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
 
-from kubectl_spegel_gossip.kubectl import Kubectl, context_names
+from kubectl_spegel_gossip.kubectl import ForbiddenError, Kubectl, context_names, field_selector
 from kubectl_spegel_gossip.output import print_line
 from kubectl_spegel_gossip.releases import (
     Mirror,
     Release,
     choose_mirrors,
     choose_release,
-    find_only_mirror,
     find_releases,
+    search_releases,
 )
 
 
@@ -26,6 +27,9 @@ class Target:
     release_name: str | None = None
     node: str | None = None
 
+    needs_all_mirrors: bool = False
+    """Whether the command is about other nodes too, even if `node` runs it."""
+
     def again(self) -> Target:
         """Return a target that looks up the pods anew, in the same context and release."""
         return replace(
@@ -36,7 +40,12 @@ class Target:
 
     def on_node(self, node: str | None) -> Target:
         """Return a target for one mirror, or for any, in any namespace. It needs no second login."""
-        target = replace(self, namespace=None, node=node)
+        return self._share_login(replace(self, namespace=None, node=node))
+
+    def with_all_mirrors(self) -> Target:
+        return self._share_login(replace(self, needs_all_mirrors=True)) if self.node else self
+
+    def _share_login(self, target: Target) -> Target:
         vars(target)["kubectl"] = self.kubectl
         return target
 
@@ -50,6 +59,14 @@ class Target:
 
     @cached_property
     def releases(self) -> list[Release]:
+        """With only the pods on `node` if that is enough, because a thousand pods take seconds to list."""
+        node, name = self.node, self.release_name
+        if node and not self.needs_all_mirrors:
+            with suppress(ForbiddenError):
+                on_node = field_selector("spec.nodeName", node)
+                found = search_releases(self.kubectl, self._searched_namespace, on_node)
+                if any(one.mirror_on(node) for one in found if name is None or one.is_called(name)):
+                    return found
         return find_releases(self.kubectl, self._searched_namespace)
 
     @cached_property
@@ -60,16 +77,13 @@ class Target:
     def mirrors(self) -> list[Mirror]:
         return choose_mirrors(self.kubectl, self.release, self.node)
 
-    def mirror_on(self, node: str) -> Mirror | None:
-        """Return the node's mirror, even if it is not running."""
-        if only := find_only_mirror(
-            self.kubectl, self._searched_namespace, name=self.release_name, node=node
-        ):
-            return only
+    def own_mirror(self) -> Mirror | None:
+        """Return the mirror on `node`, even if it is not running."""
+        node = self.node or ""
         # If no release serves the node, it does not matter which one is meant.
         if not any(release.mirror_on(node) for release in self.releases):
             return None
-        return choose_release(self.releases, name=self.release_name, node=node).mirror_on(node)
+        return self.release.mirror_on(node)
 
     def one_mirror(self) -> list[Mirror]:
         """Choose the mirror for a command whose output is about one node, but does not name it."""

@@ -10,6 +10,7 @@ from typing import Final
 import click
 
 from kubectl_spegel_gossip import session
+from kubectl_spegel_gossip.asking import Asking
 from kubectl_spegel_gossip.causes import BY_CODE
 from kubectl_spegel_gossip.diagnosis import SLOW_SECONDS, Diagnosis, diagnose, record_of
 from kubectl_spegel_gossip.kubectl import ForbiddenError, Json, Kubectl, field_selector, unix_time
@@ -20,7 +21,7 @@ from kubectl_spegel_gossip.kubelet import (
     missing_pull_secrets,
     pulls_of,
 )
-from kubectl_spegel_gossip.mirror_account import MirrorAccount
+from kubectl_spegel_gossip.mirror_account import MirrorAccount, Question, Reply
 from kubectl_spegel_gossip.obstacles import (
     ending_of,
     node_trouble,
@@ -39,6 +40,7 @@ from kubectl_spegel_gossip.output import (
     print_wrapped,
 )
 from kubectl_spegel_gossip.pod_login import SANDBOX_LOGIN, PodLogin, describe_missing, login_for
+from kubectl_spegel_gossip.pull_error import unwrapped
 from kubectl_spegel_gossip.releases import Mirror, NotInstalledError, Release, find_releases
 from kubectl_spegel_gossip.startup_taint import TaintWait, scheduled_at, taint_wait, tainted_nodes
 from kubectl_spegel_gossip.target import Target
@@ -56,11 +58,12 @@ MAX_READINGS: Final = 3
 """How often the mirror's account is read. At the limit, the last one is shown with the pod as it was then."""
 
 type _Findings = Callable[[Mirror, str, KubeletPull], Sequence[Json]]
+type _Ask = Callable[[Mirror, Question], Reply]
 
 _UNFINISHED: Final = frozenset({PullState.PULLING, PullState.FAILED})
 
 
-def why(target: Target, pod: str, *, as_json: bool) -> int:
+def why(target: Target, pod: str, *, may_ask: bool, as_json: bool) -> int:
     """Return the exit code."""
     kubectl = target.kubectl
     if target.node:
@@ -76,7 +79,7 @@ def why(target: Target, pod: str, *, as_json: bool) -> int:
         raise click.ClickException(
             f"pod {name} has no node yet ({cause}), so no image is the cause: {remedy}"
         )
-    found, events, accounts, diagnoses = _observe(target, found)
+    found, events, accounts, diagnoses = _observe(target, found, Asking(kubectl).ask if may_ask else _decline)
     secrets = missing_pull_secrets(found, events or [])
     label, waiting_for = _obstacle(kubectl, found, events or [], diagnoses)
     held = _taint_wait(kubectl, found, node)
@@ -109,8 +112,12 @@ def why(target: Target, pod: str, *, as_json: bool) -> int:
     return int(any(diagnosis.level == "fail" for diagnosis in diagnoses))
 
 
+def _decline(_mirror: Mirror, _question: Question) -> Reply:
+    return Reply(obstacle="you gave --no-ask")
+
+
 def _observe(
-    target: Target, pod: Json
+    target: Target, pod: Json, ask: _Ask
 ) -> tuple[Json, list[Json] | None, list[MirrorAccount], list[Diagnosis]]:
     """Return the pod, its events, and the mirror's account and the diagnosis of each pull, as of about now.
 
@@ -128,7 +135,7 @@ def _observe(
     while True:
         readings += 1
         pulls, secrets = pulls_of(pod, events or []), missing_pull_secrets(pod, events or [])
-        accounts = _accounts(target.on_node(node), node, pulls, findings)
+        accounts = _accounts(target.on_node(node), pulls, findings, ask)
         read_at = time.monotonic()
         diagnoses = [
             diagnose(pull, account, node=node, read_login=partial(_login, kubectl, pod, pull, secrets))
@@ -282,15 +289,16 @@ def _similar_pods(kubectl: Kubectl, name: str, namespace: str) -> list[str]:
 
 
 def _accounts(
-    target: Target, node: str, pulls: Sequence[KubeletPull], findings: _Findings
+    target: Target, pulls: Sequence[KubeletPull], findings: _Findings, ask: _Ask
 ) -> list[MirrorAccount]:
     """Return the mirror's account of each pull, or as much of it as the user's rights allow."""
     mirror = None
     try:
-        mirror = target.mirror_on(node)
+        mirror = target.own_mirror()
         if mirror is None or mirror.started_at is None:
-            return [_without_mirror(target, mirror, pull, findings) for pull in pulls]
-        return [_ask(target.kubectl, mirror, pull, findings) for pull in pulls]
+            cluster = target.with_all_mirrors()
+            return [_without_mirror(cluster, mirror, pull, findings) for pull in pulls]
+        return [_account(target.kubectl, mirror, pull, findings, ask) for pull in pulls]
     except ForbiddenError:
         started_at = mirror.started_at if mirror else None
         return [MirrorAccount(started_at=started_at, is_forbidden=True, now=time.time())] * len(pulls)
@@ -318,15 +326,22 @@ def _with_tag(image: str) -> str:
     return image if ":" in image.rpartition("/")[2] else f"{image}:latest"
 
 
-def _ask(kubectl: Kubectl, mirror: Mirror, pull: KubeletPull, findings: _Findings) -> MirrorAccount:
+def _account(
+    kubectl: Kubectl, mirror: Mirror, pull: KubeletPull, findings: _Findings, ask: _Ask
+) -> MirrorAccount:
     def explain(image: str) -> MirrorAccount:
         try:
             explained, now = session.query(kubectl, [mirror], "explain", "--", image, step_of="why")
         except session.SessionError as exc:
             # The kubelet's account is worth showing alone.
             return MirrorAccount(absence=f"the mirror did not answer ({exc.message})", now=time.time())
-        found = partial(findings, mirror, image, pull)
-        return MirrorAccount(started_at=mirror.started_at, explained=explained, now=now, findings=found)
+        return MirrorAccount(
+            started_at=mirror.started_at,
+            explained=explained,
+            now=now,
+            findings=partial(findings, mirror, image, pull),
+            ask=partial(ask, mirror),
+        )
 
     if pull.state in {PullState.PRESENT, PullState.WAITING} and not pull.has_crashed:
         return MirrorAccount(now=time.time())
@@ -372,6 +387,14 @@ def _print_missing(secrets: Sequence[str], diagnoses: Sequence[Diagnosis]) -> No
         print_wrapped(f"{INDENT}next:   ", remedy)
 
 
+def _describe_asking(diagnosis: Diagnosis) -> str:
+    request = f"containerd asked the registry again with {diagnosis.asked_with}"
+    if not diagnosis.registry_error:
+        return f"{request}, and got no error"
+    caveat = "that can count as a failed login, and --no-ask leaves it out"
+    return f"{request} ({caveat}): {unwrapped(diagnosis.registry_error)}"
+
+
 def print_diagnosis(diagnosis: Diagnosis, *, has_events: bool) -> None:
     waited = "" if diagnosis.waited_s is None else format_seconds(diagnosis.waited_s)
     waits = {
@@ -394,6 +417,7 @@ def print_diagnosis(diagnosis: Diagnosis, *, has_events: bool) -> None:
         "source": diagnosis.source,
         "reason": diagnosis.reason,
         "error": diagnosis.error,
+        "asked": diagnosis.asked_with and _describe_asking(diagnosis),
         "next": diagnosis.remedy,
         "peers": diagnosis.bypass
         and f"could not help, because {diagnosis.bypass}: {diagnosis.bypass_remedy}",
@@ -407,5 +431,5 @@ def print_diagnosis(diagnosis: Diagnosis, *, has_events: bool) -> None:
     print_level("wait" if is_open else diagnosis.level, f"{diagnosis.image} ({users})")
     for name, text in (*fields.items(), *findings):
         if text:
-            local = text if name == "error" else text.replace("`spegel-gossip ", f"`{PROGRAM} ")
+            local = text if name in {"error", "asked"} else text.replace("`spegel-gossip ", f"`{PROGRAM} ")
             print_wrapped(f"{INDENT}{name + ':':<8}", local.replace("\n", " "))

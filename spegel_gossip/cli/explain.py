@@ -1,5 +1,6 @@
 """`spegel-gossip explain`: where a pull would get each blob of an image, and why."""
 
+import sys
 import time
 from collections.abc import Iterable
 from itertools import takewhile
@@ -9,7 +10,7 @@ import click
 
 from spegel_gossip.cli.admin_options import admin_options, key_argument
 from spegel_gossip.cli.output import human_seconds, print_json, print_line
-from spegel_gossip.diagnostics.admin.client import AdminError, admin_get
+from spegel_gossip.diagnostics.admin.client import AdminError, admin_get, admin_post
 from spegel_gossip.diagnostics.admin.shapes import (
     DecisionShape,
     ExplainedHolderShape,
@@ -32,10 +33,15 @@ _SHOWN_NAMES = 3
 
 @click.command("explain")
 @click.argument("image", metavar="IMAGE|DIGEST")
+# With this flag, the kubectl plugin's `why` sends a pod's login on standard input, as JSON.
+@click.option("--ask-registry", is_flag=True, hidden=True)
 @admin_options
-def explain(image: str, as_json: bool, socket: Path) -> None:
+def explain(*, image: str, ask_registry: bool, as_json: bool, socket: Path) -> None:
     """Show whether a pull of IMAGE would use the registry, other nodes or this node's disk, and why."""
     key_argument(image)
+    if ask_registry:
+        print_json(admin_post(socket, "/ask-registry", {"image": image, "logins": sys.stdin.read()}))
+        return
     response = explained_image(socket, image)
     if as_json:
         print_json(response)

@@ -42,7 +42,7 @@ def write_recording(calls_by_pod):
 
 
 def _inputs(calls):
-    inputs = {"secrets": {}, "explained": {}, "findings": {}}
+    inputs = {"secrets": {}, "explained": {}, "findings": {}, "replies": []}
     for name, arguments, result in calls:
         if name == "pod":
             inputs["pod"] = result
@@ -52,6 +52,8 @@ def _inputs(calls):
             inputs["events"] = result
         elif arguments[0] == "nodes" and result:
             inputs["node"] = {"status": {"conditions": result[0]["status"]["conditions"][-1:]}}
+        elif "--ask-registry" in arguments:
+            inputs["replies"].append(result[0])
         elif arguments[0] == "explain":
             inputs["explained"][arguments[-1]], inputs["now"] = result
         elif arguments[0] == "doctor":

@@ -1,6 +1,7 @@
 import pytest
 
 from fakes.kube_objects import event, mirror_pod, node, workload
+from kubectl_spegel_gossip.kubectl import Kubectl
 
 PENDING = {"waiting": {"reason": "ContainerCreating"}}
 ONE_NAMESPACE = [["pods", "spegel-gossip"], ["pods/exec", "spegel-gossip"]]
@@ -149,6 +150,31 @@ def test_completion_offers_commands_flags_nodes_and_pods(cluster, typed, offered
 
     assert [line.partition("\t")[0] for line in result.stdout.splitlines()] == offered
     assert result.stderr == ""
+
+
+@pytest.mark.parametrize(
+    ("command", "nodes"),
+    [
+        ("status --node n2", {"n2"}),
+        ("pause --node n2 --release mirror", {"n2"}),
+        ("doctor --node n2", {"n2"}),
+        ("doctor --cluster --node n2", {"n1", "n2"}),
+        ("prefetch app:v1 --node n2 -l pool=gpu", {"n1", "n2"}),
+    ],
+)
+def test_a_command_for_one_node_lists_only_that_nodes_mirror(cluster, plugin, monkeypatch, command, nodes):
+    cluster.replace_command("")
+    cluster.set(nodes=[node(name, labels={"pool": "gpu"}) for name in ("n1", "n2")])
+    listed, items = set(), Kubectl.items
+
+    def record(kubectl, kind, *flags, **options):
+        found = items(kubectl, kind, *flags, **options)
+        listed.update(one["spec"]["nodeName"] for one in found if kind == "pods")
+        return found
+
+    monkeypatch.setattr(Kubectl, "items", record)
+
+    assert (plugin.run(*command.split()).code, listed) == (0, nodes)
 
 
 @pytest.mark.parametrize("output", ["Welcome", "[]", "{}", "[" * 100_000], ids=lambda text: text[:7])

@@ -215,6 +215,18 @@ def test_a_long_download_names_the_peers_that_passed_on_its_slowest_layer():
     assert why([PULLING, pulled(20, "20s")], explained).reason.startswith("downloading 900.0 MB from n3 ")
 
 
+@pytest.mark.parametrize(
+    ("cpu_wait", "source", "is_named"), [(24, "peers", True), (6, "peers", False), (24, "upstream", False)]
+)
+def test_a_mirror_that_waited_for_a_cpu_explains_a_download_from_peers(cpu_wait, source, is_named):
+    explained = record(30, 30, **{source: 600 * MB})
+    explained["pull"] |= {"cpu_wait": cpu_wait, "cpu_remedy": "request more"}
+
+    found = why([PULLING, pulled(30, "30s")], explained)
+
+    assert ((found.reason, found.remedy) == ("the mirror waited 24 s for a CPU", "request more")) == is_named
+
+
 def test_a_running_pull_shows_what_has_arrived():
     found = why([PULLING], record(NOW, NOW, upstream=5 * MB, state="arriving"), state=CREATING)
 
@@ -229,7 +241,8 @@ def test_a_probe_stands_in_for_a_hidden_error(explained):
     found = why_failed(HIDDEN, probed("unreachable"), explained)
 
     assert (found.level, found.cause, found.error) == ("fail", "unreachable", HIDDEN)
-    assert "the result of a test" in found.reason
+    assert found.is_inferred
+    assert "an inference from a test" in found.reason
 
 
 @pytest.mark.parametrize(
