@@ -241,7 +241,10 @@ async def test_headers_go_only_to_their_host_and_a_failure_without_them_proves_n
 async def test_headers_are_not_sent_to_an_unverified_server(serve, tls, mock_clock):
     url, requests = await serve(response(503), tls=tls)
 
-    assert (await probe(url, headers=HEADERS)).outcome is ProbeOutcome.INCONCLUSIVE
+    result = await probe(url, headers=HEADERS)
+
+    assert (result.outcome, result.has_unknown_issuer) == (ProbeOutcome.INCONCLUSIVE, True)
+    assert not result.is_unverified_refusal
     assert requests == []
 
 
