@@ -388,11 +388,10 @@ def _print_missing(secrets: Sequence[str], diagnoses: Sequence[Diagnosis]) -> No
 
 
 def _describe_asking(diagnosis: Diagnosis) -> str:
-    request = f"containerd asked the registry again with {diagnosis.asked_with}"
-    if not diagnosis.registry_error:
-        return f"{request}, and got no error"
-    caveat = "that can count as a failed login, and --no-ask leaves it out"
-    return f"{request} ({caveat}): {unwrapped(diagnosis.registry_error)}"
+    return (
+        f"containerd asked the registry again with {diagnosis.asked_with} (that can count as a failed login, "
+        f"and --no-ask leaves it out): {unwrapped(diagnosis.registry_error) or 'no error'}"
+    )
 
 
 def print_diagnosis(diagnosis: Diagnosis, *, has_events: bool) -> None:

@@ -42,7 +42,7 @@ def write_recording(calls_by_pod):
 
 
 def _inputs(calls):
-    inputs = {"secrets": {}, "explained": {}, "findings": {}, "replies": []}
+    inputs = {"secrets": {}, "explained": {}, "findings": {}}
     for name, arguments, result in calls:
         if name == "pod":
             inputs["pod"] = result
@@ -52,9 +52,7 @@ def _inputs(calls):
             inputs["events"] = result
         elif arguments[0] == "nodes" and result:
             inputs["node"] = {"status": {"conditions": result[0]["status"]["conditions"][-1:]}}
-        elif "--ask-registry" in arguments:
-            inputs["replies"].append(result[0])
-        elif arguments[0] == "explain":
+        elif arguments[0] == "explain" and "--ask-registry" not in arguments:
             inputs["explained"][arguments[-1]], inputs["now"] = result
         elif arguments[0] == "doctor":
             inputs["findings"][arguments[-1]] = [

@@ -168,5 +168,5 @@ def test_no_login_is_sent_without_the_users_consent_and_rights(scene, flags, rig
 
     found = scene.why(*flags)
 
-    assert (found["cause"], found["asked_with"], scene.logins_sent) == ("hidden", "", 0), found["reason"]
+    assert (found["cause"], found["asked_with"], scene.logins_sent) == ("hidden", "", 0)
     assert obstacle in found["reason"]

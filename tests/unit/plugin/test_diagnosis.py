@@ -571,6 +571,16 @@ def test_a_hidden_outage_has_the_code_and_the_advice_of_a_visible_one(probe, cau
     assert (found.cause, "outage start" in found.remedy) == (cause, True)
 
 
+def test_a_secret_that_the_user_may_read_is_not_blamed_on_a_guess():
+    config = json.dumps({"auths": {"registry.test": {"username": "ada", "password": "valid"}}})
+    data = {".dockerconfigjson": base64.b64encode(config.encode()).decode()}
+    secrets = {"regcred": {"type": "kubernetes.io/dockerconfigjson", "data": data}}
+
+    found = why_failed(HIDDEN, probed("denied", status=401), secrets=secrets)
+
+    assert (found.cause, "password" in found.remedy) == ("hidden", False)
+
+
 def test_a_hidden_403_has_the_code_of_a_visible_one():
     assert why_failed(HIDDEN, probed("denied", status=403)).cause == why_failed(response(403)).cause
 
