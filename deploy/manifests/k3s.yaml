@@ -248,6 +248,9 @@ spec:
             - name: containerd-config
               mountPath: "/host/var/lib/rancher/k3s/agent/etc/containerd"
               readOnly: true
+            - name: containerd-drop-ins
+              mountPath: /host/etc/containerd/conf.d
+              readOnly: true
             - name: content
               mountPath: "/var/lib/rancher/k3s/agent/containerd/io.containerd.content.v1.content"
               readOnly: true
@@ -273,6 +276,10 @@ spec:
         - name: containerd-config
           hostPath:
             path: "/var/lib/rancher/k3s/agent/etc/containerd"
+            type: DirectoryOrCreate
+        - name: containerd-drop-ins
+          hostPath:
+            path: /etc/containerd/conf.d
             type: DirectoryOrCreate
         - name: containerd
           hostPath:

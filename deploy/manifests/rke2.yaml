@@ -250,6 +250,9 @@ spec:
             - name: containerd-config
               mountPath: "/host/var/lib/rancher/rke2/agent/etc/containerd"
               readOnly: true
+            - name: containerd-drop-ins
+              mountPath: /host/etc/containerd/conf.d
+              readOnly: true
             - name: content
               mountPath: "/var/lib/rancher/rke2/agent/containerd/io.containerd.content.v1.content"
               readOnly: true
@@ -275,6 +278,10 @@ spec:
         - name: containerd-config
           hostPath:
             path: "/var/lib/rancher/rke2/agent/etc/containerd"
+            type: DirectoryOrCreate
+        - name: containerd-drop-ins
+          hostPath:
+            path: /etc/containerd/conf.d
             type: DirectoryOrCreate
         - name: containerd
           hostPath:

@@ -15,10 +15,10 @@ from urllib.parse import urlsplit
 from spegel_gossip.interfaces.pulling import PullLogin
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.probes.login import NO_LOGIN, UNREADABLE_LOGIN, LoginIdentity, login_key
-from spegel_gossip.pullpath.containerd_config import config_toml
+from spegel_gossip.pullpath.containerd_config.configuration import read_once
 from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.util.resources import run_in_thread
-from spegel_gossip.util.textfiles import TextFileError, lowercase_keys
+from spegel_gossip.util.textfiles import lowercase_keys
 
 type _Credentials = tuple[bytes, bytes, bytes]
 """A username, a password and an identity token."""
@@ -39,7 +39,7 @@ class OwnLogins:
         try:
             table, hosts = self._registry_table(), self._path.hosts(registry)
             login = login_in(table or {}, registry, hosts.endpoints)
-        except OSError, TextFileError, ValueError, AttributeError:
+        except OSError, ValueError, AttributeError:
             return self._with_unknown_settings
         if not (hosts.has_mirror or self._path.knows_hosts(registry)):
             return self._with_unknown_settings
@@ -48,23 +48,20 @@ class OwnLogins:
 
     def _registry_table(self) -> Mapping[str, Any] | None:
         path = self._path
-        configuration = path.configuration() if path.configuration else None
-        if path.configuration is None or (configuration and not configuration.has_cri):
+        if path.configuration is None:
             return {}
         started_at = path.containerd_address.stat().st_mtime
         if self._loaded is not None and self._loaded[0] == started_at:
             return self._loaded[1]
-        found = config_toml.find_file(path.containerd_address, path.hosts_dirs)
-        if configuration is None or configuration.unseen or found is None:
+        configuration = path.configuration()
+        if configuration and configuration.started_at != started_at:
+            # containerd has just restarted, perhaps with other files or as another release.
+            configuration = read_once(path.containerd_address, path.hosts_dirs)
+        if configuration is None:
             return None
-        files = config_toml.read_files(*found)
-        # containerd reads its files only when it starts, which is when it creates its socket.
-        if any(config_toml.modified_at(file, found[1]) > started_at for file, _ in files):
-            return None
-        table: Mapping[str, Any] = config_toml.image_settings(configuration.release, files).get(
-            "registry", {}
-        )
-        self._loaded = started_at, table
+        table = configuration.loaded_registry if configuration.has_cri else {}
+        if table is not None:
+            self._loaded = started_at, table
         return table
 
 

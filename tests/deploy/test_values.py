@@ -186,6 +186,24 @@ def test_containerd_config_is_mounted_but_never_a_top_level_directory(
         assert mounts == wanted
 
 
+@pytest.mark.parametrize(
+    ("certs", "is_mounted"),
+    [
+        ("/var/lib/rancher/rke2/agent/etc/containerd/certs.d", True),
+        ("/var/snap/microk8s/current/args/certs.d", True),
+        ("/etc/containerd/certs.d", False),  # Its parent is mounted.
+        ("/etc/cri/conf.d/hosts", False),  # Talos could not create the directory.
+    ],
+)
+def test_containerds_default_import_is_mounted_where_it_may_apply(
+    render: Render, certs: str, is_mounted: bool
+) -> None:
+    objects = render("--set", f"spegelGossip.containerdRegistryConfigPath={certs}")
+    (container,) = named(objects, "DaemonSet")["spec"]["template"]["spec"]["containers"]
+    mount = {"name": "containerd-drop-ins", "mountPath": "/host/etc/containerd/conf.d", "readOnly": True}
+    assert (mount in container["volumeMounts"]) == is_mounted
+
+
 @pytest.mark.parametrize("level", ["INFO", "warn"])
 def test_log_level_synonyms_are_accepted(render: Render, level: str) -> None:
     objects = render("--set", f"spegelGossip.logLevel={level}")

@@ -24,7 +24,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.errors import InvalidReferenceError
 from spegel_gossip.oci.reference import normalize_registry
-from spegel_gossip.pullpath.containerd_config.config_toml import MAX_IMPORT_LENGTH, read_files
+from spegel_gossip.pullpath.containerd_config.files import MAX_IMPORT_LENGTH, read_files
 from spegel_gossip.pullpath.hosts.endpoints import read_hosts
 from spegel_gossip.routing.lookup.tags import read_saved_tags
 from spegel_gossip.stores.containerd.copies.pull_journal import PullJournal
@@ -157,7 +157,7 @@ def test_an_import_of_containerd_is_read_or_refused(tmp_path_factory, pattern):
     (root / "config.toml").write_text(f"imports = [{json.dumps(pattern)}]")
 
     with suppress(OSError, TextFileError):
-        assert read_files(Path("/config.toml"), root)[0][1] == {"imports": [pattern]}
+        assert read_files(Path("/config.toml"), root, "2.4.4").files[0][1] == {"imports": [pattern]}
 
 
 @given(

@@ -20,7 +20,7 @@ from spegel_gossip.stores.containerd.api import content_pb2, cri_pb2, leases_pb2
 from twin.internet import Internet
 from twin.nodes import TwinNode
 
-_READING_CALL = re.compile(r"/(List\w*|Get|Info|\w*Status|Read|Subscribe|Version|Plugins)$")
+_READING_CALL = re.compile(r"/(List\w*|Get|Info|\w*Status|Read|Subscribe|Version|Plugins|Server)$")
 _SUBJECTS = {
     "Content/Update": lambda data: content_pb2.UpdateRequest.FromString(data).update_mask.paths,
     "Content/Write": lambda data: [_describe_write(content_pb2.WriteContentRequest.FromString(data))],

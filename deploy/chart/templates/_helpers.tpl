@@ -252,6 +252,14 @@ nothing in the image. A top-level directory such as /etc is never mounted. Takes
 {{- if and $settings.containerdMirrorAdd (eq (clean $settings.containerdRegistryConfigPath) "/etc/containerd/certs.d") }}/etc/docker/certs.d{{ end }}
 {{- end }}
 
+{{/*
+containerd 2.3.9 and 2.4.4 load this directory unless their file has imports, wherever that file is. k0s and Talos
+always have imports, and Talos has a read-only /etc.
+*/}}
+{{- define "spegel-gossip.dropInDirectory" -}}
+{{- if regexMatch "^/var/(lib/rancher|snap/microk8s)/" .Values.spegelGossip.containerdRegistryConfigPath }}/etc/containerd/conf.d{{ end }}
+{{- end }}
+
 {{/* Mounts for containerd's socket and configuration. Takes (list ROOT CONFIG_IS_WRITABLE). */}}
 {{- define "spegel-gossip.containerdMounts" -}}
 {{- $root := index . 0 }}
@@ -268,6 +276,11 @@ nothing in the image. A top-level directory such as /etc is never mounted. Takes
 - name: containerd-config
   mountPath: {{ printf "/host%s" $directory | quote }}
   readOnly: {{ not (and (index . 1) $root.Values.spegelGossip.containerdMirrorAdd) }}
+{{- end }}
+{{- with include "spegel-gossip.dropInDirectory" $root }}
+- name: containerd-drop-ins
+  mountPath: /host{{ . }}
+  readOnly: true
 {{- end }}
 {{- with include "spegel-gossip.laterDirectory" $root }}
 - name: later-hosts
@@ -301,6 +314,12 @@ nothing in the image. A top-level directory such as /etc is never mounted. Takes
 - name: containerd-main-config
   hostPath:
     path: {{ . | quote }}
+    type: DirectoryOrCreate
+{{- end }}
+{{- with include "spegel-gossip.dropInDirectory" . }}
+- name: containerd-drop-ins
+  hostPath:
+    path: {{ . }}
     type: DirectoryOrCreate
 {{- end }}
 {{- with include "spegel-gossip.laterDirectory" . }}

@@ -24,11 +24,8 @@ from spegel_gossip.util.findings import Check, Finding, Level, format_names
 from spegel_gossip.util.paths import exists
 from spegel_gossip.util.permissions import access_remedy, capability_remedy, is_root
 lazy from spegel_gossip.interfaces.content import ContentStoreUnavailableError
-lazy from spegel_gossip.pullpath.containerd_config.checks import (
-    CRI_NAMESPACE,
-    check_configuration,
-    read_configuration,
-)
+lazy from spegel_gossip.pullpath.containerd_config.checks import CRI_NAMESPACE, check_configuration
+lazy from spegel_gossip.pullpath.containerd_config.configuration import read_configuration
 lazy from spegel_gossip.stores.containerd.listing import choose_root
 lazy from spegel_gossip.stores.containerd.service import ContainerdService
 lazy from spegel_gossip.stores.containerd.socket_diagnosis import diagnose_socket

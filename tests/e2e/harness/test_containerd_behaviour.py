@@ -9,7 +9,7 @@ from lab.kubelet import pull
 from spegel_gossip.endpoint.clients import is_for_name
 from spegel_gossip.endpoint.decline import MESSAGE_PREFIX
 from spegel_gossip.net.http.head import Request
-from spegel_gossip.pullpath.containerd_config.checks import has_destination_policy
+from spegel_gossip.pullpath.containerd_config.configuration import has_destination_policy
 from spegel_gossip.stores.containerd.error_chain import Cause
 
 CONTAINERD_VERSIONS = BOTH

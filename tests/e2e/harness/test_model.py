@@ -22,7 +22,7 @@ from simulation.network import HOST as CURRENT_HOST
 from simulation.network import LOOPBACK, Host, Link, Network
 from simulation.pulls import Puller, PullError
 from simulation.registry import MANIFEST, Catalog
-from spegel_gossip.pullpath.containerd_config.checks import has_destination_policy
+from spegel_gossip.pullpath.containerd_config.configuration import has_destination_policy
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.service import ContainerdService
 

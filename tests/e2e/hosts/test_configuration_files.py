@@ -4,16 +4,18 @@ import itertools
 import tomllib
 from pathlib import Path
 
+import pytest
+
 from lab.absent import not_run
-from lab.containerd import BOTH, ContainerdMissingError, containerd_build
+from lab.containerd import BOTH, ContainerdBuild, ContainerdMissingError, containerd_build
 from lab.process import run
 from spegel_gossip.pullpath.containerd_config.config_toml import (
     NEW_PLUGIN,
     OLD_PLUGIN,
     from_files,
     parse_release,
-    read_files,
 )
+from spegel_gossip.pullpath.containerd_config.files import DEFAULT_FILE, read_files
 
 CONTAINERD_VERSIONS = BOTH
 DIFFERS_BY_VERSION = True
@@ -35,11 +37,38 @@ IMPORTS = {
 }
 
 
-def test_the_detected_hosts_directory_matches_containerds(containerd_version: str, tmp_path: Path) -> None:
+@pytest.fixture
+def build(containerd_version: str) -> ContainerdBuild:
     try:
-        build = containerd_build(containerd_version)
+        return containerd_build(containerd_version)
     except ContainerdMissingError as error:
         not_run(str(error))
+
+
+def test_conf_d_is_read_exactly_if_containerd_loads_it(build: ContainerdBuild, tmp_path: Path) -> None:
+    directory = tmp_path / "etc/containerd"
+    (directory / "conf.d").mkdir(parents=True)
+    (directory / "conf.d/a.toml").write_text('version = 2\nroot = "/from-conf.d"\n')
+    (directory / "other.toml").write_text("version = 2\n")
+    script = f"mount --bind {tmp_path}/etc /etc && {build.daemon} config dump"
+    without_file = [None] if build.is_at_least(2, 0) else []  # 1.x dumps nothing then.
+    for imports in (
+        *without_file,
+        "",
+        "imports = []",
+        'Imports = ["other.toml"]',
+        'imports = ["conf.d/*.toml"]',
+    ):
+        if imports is not None:
+            (directory / "config.toml").write_text(f"version = 2\n{imports}\n")
+
+        theirs = tomllib.loads(run("unshare", "--mount", "sh", "-c", script))["root"] == "/from-conf.d"
+
+        ours = dict(read_files(DEFAULT_FILE, tmp_path, build.version).files)
+        assert (Path("/etc/containerd/conf.d/a.toml") in ours) == theirs, imports
+
+
+def test_the_detected_hosts_directory_matches_containerds(build: ContainerdBuild, tmp_path: Path) -> None:
     release = parse_release(build.version)
     assert release is not None
     main, imported = tmp_path / "config.toml", tmp_path / "imported.toml"
@@ -55,7 +84,7 @@ def test_the_detected_hosts_directory_matches_containerds(containerd_version: st
         dumped = tomllib.loads(run(str(build.daemon), "--config", str(main), "config", "dump"))
         plugin = OLD_PLUGIN if release < (2, 0) else NEW_PLUGIN
         theirs = dumped["plugins"].get(plugin, {}).get("registry", {}).get("config_path", "")
-        ours = from_files(release, read_files(main, Path("/"))).config_path
+        ours = from_files(release, read_files(main, Path("/"), build.version).files).config_path
         if "/etc/containerd" not in ours and ours != theirs:
             wrong[version, tables, import_] = (ours, theirs)
     assert wrong == {}

@@ -18,7 +18,7 @@ from lab.registry import HOST
 from lab.stock_registry import SYSTEM_CAS
 from lab.tokens import LOGIN, TOKEN_PORT
 from spegel_gossip.admission.entry import COOKIE
-from spegel_gossip.pullpath.containerd_config.checks import has_destination_policy
+from spegel_gossip.pullpath.containerd_config.configuration import has_destination_policy
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.service import ContainerdService
 

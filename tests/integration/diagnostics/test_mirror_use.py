@@ -13,8 +13,10 @@ from spegel_gossip.diagnostics.mirror_use import MirrorUse
 from spegel_gossip.ledger.pulls import Bypass
 from spegel_gossip.node.resolution import make_pull_path
 from spegel_gossip.oci.reference import Reference
-from spegel_gossip.pullpath.containerd_config.checks import Configuration, ConfigurationWatcher
+from spegel_gossip.pullpath.containerd_config.checks import ConfigurationWatcher
 from spegel_gossip.pullpath.containerd_config.config_toml import RegistrySettings, default_table
+from spegel_gossip.pullpath.containerd_config.configuration import Configuration
+from spegel_gossip.pullpath.containerd_config.files import Unseen
 from spegel_gossip.pullpath.hosts.values import ConfigPath
 from spegel_gossip.swim.address import Address
 
@@ -42,7 +44,11 @@ class ObservedNode:
     async def start(self, written, *, write_hosts, **settings):
         async def call(_question):
             return Configuration(
-                version="v2.1.4", release=(2, 1), target=default_table((2, 1)), written=written
+                version="v2.1.4",
+                release=(2, 1),
+                target=default_table((2, 1)),
+                written=written,
+                unseen=None if written else Unseen("its file was not found"),
             )
 
         config = NodeConfig(

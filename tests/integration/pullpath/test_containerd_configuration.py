@@ -6,13 +6,12 @@ from pathlib import Path
 import pytest
 
 from spegel_gossip.pullpath.containerd_config.config_toml import (
-    DEFAULT_FILE,
     NEW_PLUGIN,
     PluginTable,
-    find_file,
     redirect_to_drop_in,
     redirect_to_template,
 )
+from spegel_gossip.pullpath.containerd_config.files import DEFAULT_FILE, find_file
 
 LISTENER = """\
 import socket, sys, time

@@ -1,9 +1,9 @@
 import os
-from types import SimpleNamespace
 
 import pytest
 import trio
 
+from fakes.configured_containerd import ConfiguredContainerd
 from spegel_gossip.endpoint.resolve.outages.evidence import IDLE_TIMEOUT
 from spegel_gossip.probes.login import NO_LOGIN, UNREADABLE_LOGIN, LoginIdentity, login_key
 from spegel_gossip.pullpath.model import PullPath
@@ -19,18 +19,18 @@ PLAIN = 'username = "user"\npassword = "pässword"\n'
 
 @pytest.fixture
 def node(tmp_path):
-    def start(config, hosts="", *, unseen="", has_cri=True, port=21500, **path):
+    def start(config, hosts="", *, port=21500, containerd=None, **path):
         (folder := tmp_path / "certs.d" / "docker.io").mkdir(parents=True, exist_ok=True)
         (folder / "hosts.toml").write_text(f'{hosts}\n[host."http://127.0.0.1:{port}"]\n')
-        (tmp_path / "config.toml").write_text(f"version = 3\n{config}", encoding="utf-8")
-        (tmp_path / "socket").touch()
-        known = SimpleNamespace(has_cri=has_cri, release=(2, 1), unseen=unseen, known=None, exported_path="")
+        deprecated = [key for key in ("configs", "auths") if f".{key}." in config]
+        running = ConfiguredContainerd(tmp_path, **{"deprecated": deprecated} | (containerd or {}))
+        running.start(f"version = 3\n{config}")
         return OwnLogins(
             PullPath(
                 hosts_dirs=[folder.parent],
                 mirror=Address("127.0.0.1", 21500),
                 containerd_address=tmp_path / "socket",
-                **{"configuration": lambda: known} | path,
+                **{"configuration": running.read} | path,
             )
         )
 
@@ -82,8 +82,8 @@ async def test_an_api_key_is_no_login_but_binds_the_grants_of_secrets(node):
 
 @pytest.mark.parametrize(
     ("config", "hosts"),
-    [("", 'client = "hidden.pem"'), ("[", '[header]\nx-api-key = "a"'), ("", "[")],
-    ids=["certificate", "config.toml", "hosts.toml"],
+    [("", 'client = "hidden.pem"'), ("", "[")],
+    ids=["certificate", "hosts.toml"],
 )
 async def test_unreadable_settings_keep_a_secrets_grant_from_every_other_node(node, config, hosts):
     plain = await node("").of("docker.io")
@@ -97,8 +97,15 @@ async def test_unreadable_settings_keep_a_secrets_grant_from_every_other_node(no
     assert again == first  # Each new key would cost a slow hash, and displace another login's grant.
 
 
+async def test_the_headers_in_hosts_toml_bind_grants_even_if_containerds_file_is_unreadable(node):
+    logins = [await node("[", f'[header]\nx-api-key = "{key}"').of("docker.io") for key in "ab"]
+
+    assert logins == [UNREADABLE_LOGIN] * 2
+    assert len({"", *(login.host_key for login in logins)}) == 3
+
+
 async def test_a_file_that_containerd_may_not_have_read_gives_no_login(node, tmp_path):
-    assert await node(HUB + PLAIN, unseen="an import").of("docker.io") == UNREADABLE_LOGIN
+    assert await node(f'imports = ["gone.toml"]\n{HUB}{PLAIN}').of("docker.io") == UNREADABLE_LOGIN
     running, restarted = node(HUB + PLAIN), node(HUB + PLAIN)
     await running.of("docker.io")
 
@@ -107,9 +114,35 @@ async def test_a_file_that_containerd_may_not_have_read_gives_no_login(node, tmp
     assert [await one.of("docker.io") for one in (running, restarted)] == [SECRET, UNREADABLE_LOGIN]
 
 
+async def test_a_login_that_only_containerd_knows_of_is_not_taken_for_none(node):
+    assert await node("", containerd={"deprecated": ["configs"]}).of("docker.io") == UNREADABLE_LOGIN
+
+
+async def test_containerd_1_reports_its_login_and_headers_whatever_the_files_say(node):
+    auth = {"username": "user", "password": "pässword", "auth": "", "identitytoken": ""}
+    configs = {"registry-1.docker.io": {"auth": auth, "tls": None}, "other": {"auth": None}}
+
+    async def login(**registry):
+        status = {"registry": {"configPath": "", "auths": None, "headers": None} | registry}
+        return await node("[", containerd={"release": "1.6.20", "status": status}).of("docker.io")
+
+    assert await login(configs=configs) == SECRET
+    from_file = await node(f'[{TABLE}.headers]\nX-Site = ["a"]').of("docker.io")
+    assert (await login(headers={"X-Site": ["a"]})).host_key == from_file.host_key != ""
+
+
+async def test_what_was_read_before_a_restart_does_not_count_after_it(node, tmp_path):
+    before = ConfiguredContainerd(tmp_path, deprecated=["configs"]).start(f"version = 3\n{HUB}{PLAIN}")
+    logins = node("", configuration=lambda: before)
+
+    os.utime(tmp_path / "socket", (2**32, 2**32))
+
+    assert await logins.of("docker.io") == UNREADABLE_LOGIN
+
+
 async def test_a_new_login_counts_once_containerd_has_restarted(node, tmp_path):
-    logins = node("")
-    assert await logins.of("docker.io") == NO_LOGIN
+    logins = node(HUB + 'username = "earlier"')
+    assert await logins.of("docker.io") != SECRET
 
     node(HUB + PLAIN)
     for file in ("config.toml", "socket"):
@@ -121,14 +154,14 @@ async def test_a_new_login_counts_once_containerd_has_restarted(node, tmp_path):
 @pytest.mark.parametrize(
     ("situation", "login", "are_grants_shared"),
     [
-        ({"has_cri": False}, NO_LOGIN, True),
+        ({"containerd": {"status": None}}, NO_LOGIN, True),
         ({"configuration": None}, NO_LOGIN, True),
         ({"configuration": lambda: None}, UNREADABLE_LOGIN, True),
-        ({"unseen": "an import"}, UNREADABLE_LOGIN, True),
+        ({"containerd": {"deprecated": ()}}, UNREADABLE_LOGIN, True),
         ({"port": 1}, UNREADABLE_LOGIN, False),
-        ({"port": 1, "has_cri": False}, UNREADABLE_LOGIN, True),
+        ({"port": 1, "containerd": {"status": None}}, UNREADABLE_LOGIN, True),
     ],
-    ids=["no CRI", "Docker", "CRI unknown", "unseen import", "hosts unknown", "no list of hosts"],
+    ids=["no CRI", "Docker", "CRI unknown", "other files", "hosts unknown", "no list of hosts"],
 )
 async def test_cris_login_counts_only_where_pulls_are_known_to_use_it(
     node, situation, login, are_grants_shared

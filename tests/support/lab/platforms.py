@@ -125,7 +125,8 @@ PLATFORMS = {
         shipped="platforms/talos.yaml",
         config_path="/etc/cri/conf.d/hosts",
         settings=DISCARDS,
-        config="/etc/cri/conf.d/cri.toml",
+        config="/etc/cri/containerd.toml",
+        imported="/etc/cri/conf.d/cri.toml",
         has_spc_t=False,
     ),
     "k0s": Platform(

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from spegel_gossip.pullpath.containerd_config.checks import Configuration, check_configuration, search_path
+from spegel_gossip.pullpath.containerd_config.checks import check_configuration
 from spegel_gossip.pullpath.containerd_config.config_toml import (
     NEW_PLUGIN,
     OLD_PLUGIN,
@@ -16,9 +16,10 @@ from spegel_gossip.pullpath.containerd_config.config_toml import (
     from_files,
     from_status,
     parse_release,
-    read_files,
     table_to_edit,
 )
+from spegel_gossip.pullpath.containerd_config.configuration import Configuration, search_path
+from spegel_gossip.pullpath.containerd_config.files import Unseen
 from spegel_gossip.util.findings import Check, Level
 
 FILE = Path("/etc/containerd/config.toml")
@@ -57,7 +58,7 @@ def test_the_old_table_applies_if_the_file_format_is_older_than_the_release(
 
     assert from_files(release, found).config_path == counts
     plugin = OLD_PLUGIN if counts == "/old" else NEW_PLUGIN
-    assert table_to_edit(release, found, file=FILE) == PluginTable(
+    assert table_to_edit(release, found, file=found[0][0]) == PluginTable(
         plugin=plugin, file="/etc/containerd/0.toml"
     )
 
@@ -164,44 +165,13 @@ def test_versions_are_read_as_distributions_write_them(version: str, release: tu
     assert parse_release(version) == release
 
 
-@pytest.mark.parametrize("pattern", ["conf.d/*.toml", "conf.d/**.toml", "**/[^a].toml"])
-def test_files_and_imports_are_read_under_the_mounted_root(tmp_path: Path, pattern: str) -> None:
-    directory = tmp_path / "etc" / "containerd"
-    (directory / "conf.d").mkdir(parents=True)
-    (directory / "config.toml").write_text(f'imports = ["{pattern}", "/etc/containerd/config.toml"]')
-    (directory / "conf.d" / "b.toml").write_text("version = 3")
-
-    found = read_files(FILE, tmp_path)
-
-    assert [str(path) for path, _ in found] == [str(FILE), "/etc/containerd/conf.d/b.toml"]
-
-
-def test_an_import_without_a_star_is_a_literal_path(tmp_path: Path) -> None:
-    directory = tmp_path / "etc" / "containerd"
-    directory.mkdir(parents=True)
-    (directory / "config.toml").write_text('imports = ["of[1].toml", "out-of-sight.toml"]')
-    (directory / "of[1].toml").write_text("version = 3")
-
-    assert [path.name for path, _ in read_files(FILE, tmp_path)] == ["config.toml", "of[1].toml"]
-
-
-def test_an_unreadable_import_is_an_error(tmp_path: Path) -> None:
-    directory = tmp_path / "etc" / "containerd"
-    directory.mkdir(parents=True)
-    (directory / "config.toml").write_text('imports = ["loop.toml"]')
-    (directory / "loop.toml").symlink_to("loop.toml")
-
-    with pytest.raises(OSError, match="loop"):
-        read_files(FILE, tmp_path)
-
-
 def configuration(**changes: object) -> Configuration:
     values = {"version": "v2.1.4", "release": (2, 1), "target": default_table((2, 1)), **changes}
     return Configuration(**values)  # type: ignore[arg-type]
 
 
 def test_an_unknown_configuration_is_a_warning() -> None:
-    (finding,) = check_configuration(configuration(unseen="its file was not found"), [CERTS])
+    (finding,) = check_configuration(configuration(unseen=Unseen("its file was not found")), [CERTS])
 
     assert finding.level is Level.WARN
     assert "its file was not found" in finding.summary
@@ -216,7 +186,7 @@ UNSPLIT = RegistrySettings(config_path=f"{CERTS}:/later", accepts_path_list=Fals
         ({"written": RegistrySettings(config_path=str(CERTS))}, []),
         ({"written": RegistrySettings(config_path=f"{CERTS}:/later")}, ["/later"]),
         ({"written": UNSPLIT}, []),
-        ({"written": UNSPLIT, "unseen": "an import"}, ["/later"]),
+        ({"written": UNSPLIT, "unseen": Unseen("an import")}, ["/later"]),
         ({"exported_path": f"{CERTS}:/later"}, ["/later"]),
         ({}, ["/etc/docker/certs.d"]),
     ],

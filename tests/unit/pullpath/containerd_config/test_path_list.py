@@ -1,25 +1,11 @@
 """tests/e2e/platforms/test_as_shipped.py has real containerds of both kinds."""
 
-from types import SimpleNamespace
-
-import grpc
 import pytest
 
+from fakes.configured_containerd import ConfiguredContainerd
 from spegel_gossip.pullpath.containerd_config.path_list import PathListTester, shows_split
 
 NOTHING = "dial tcp 127.0.0.1:0: connect: connection refused"
-
-
-class Containerd:
-    def __init__(self, error):
-        self.error, self.pulls = error, 0
-        self.cri_images = SimpleNamespace(PullImage=self._pull)
-
-    def _pull(self, _request, **_options):
-        self.pulls += 1
-        failure = grpc.RpcError()
-        failure.details = lambda: self.error
-        raise failure
 
 
 @pytest.mark.parametrize("config_path", ["/a:/b", "/a://b/"])
@@ -30,6 +16,7 @@ class Containerd:
         ("stat /b/127.0.0.1_000_: file name too long", True),
         ("stat /a:/b/127.0.0.1_000_: file name too long", False),
         ("dial tcp 127.0.0.1:0: connect: connection refused", False),
+        (f'failed to resolve reference "a": {NOTHING}', True),
         ("no space left on device", None),
         ("Deadline Exceeded", None),
     ],
@@ -40,7 +27,11 @@ def test_only_the_search_for_hosts_toml_shows_whether_the_list_is_split(config_p
 
 @pytest.mark.parametrize("error", ["no space left on device", "Deadline Exceeded", ""])
 def test_an_inconclusive_test_is_not_repeated(tmp_path, error):
-    tester, containerd, config_path = PathListTester(), Containerd(error), f"{tmp_path}/a:{tmp_path}/b"
+    tester, containerd, config_path = (
+        PathListTester(),
+        ConfiguredContainerd(tmp_path, pull_error=error),
+        f"{tmp_path}/a:{tmp_path}/b",
+    )
 
     results = [tester.is_split(containerd, config_path) for _ in range(2)]
     (tmp_path / "a").mkdir()
@@ -50,7 +41,10 @@ def test_an_inconclusive_test_is_not_repeated(tmp_path, error):
 
 
 def test_an_edit_that_containerd_has_not_loaded_costs_no_test(tmp_path):
-    tester, containerd = PathListTester(), Containerd(f"stat {tmp_path}/127.0.0.1_000_: file name too long")
+    tester, containerd = (
+        PathListTester(),
+        ConfiguredContainerd(tmp_path, pull_error=f"stat {tmp_path}/127.0.0.1_000_: file name too long"),
+    )
     loaded, edited = f"{tmp_path}:{tmp_path}/b", f"{tmp_path}/c:{tmp_path}/d"
 
     results = [tester.is_split(containerd, one) for one in (loaded, edited, edited, loaded)]
@@ -59,11 +53,15 @@ def test_an_edit_that_containerd_has_not_loaded_costs_no_test(tmp_path):
 
 
 def test_a_test_before_any_directory_exists_is_repeated_once(tmp_path):
-    tester, containerd, directory = PathListTester(), Containerd(NOTHING), tmp_path / "a"
+    tester, containerd, directory = (
+        PathListTester(),
+        ConfiguredContainerd(tmp_path, pull_error=NOTHING),
+        tmp_path / "a",
+    )
     config_path = f"{directory}:{tmp_path}/b"
     results = [tester.is_split(containerd, config_path) for _ in range(2)]
 
-    containerd.error = f"stat {directory}/127.0.0.1_000_: file name too long"
+    containerd.pull_error = f"stat {directory}/127.0.0.1_000_: file name too long"
     for change in (directory.mkdir, directory.rmdir, directory.mkdir):
         change()
         results.append(tester.is_split(containerd, config_path))
