@@ -52,7 +52,7 @@ def _versions(module, wanted: str) -> Sequence[object]:
 
 
 def _numbers(version: str) -> tuple[int, ...]:
-    return (0,) if version == "debian" else tuple(map(int, version.split(".")))
+    return (0,) if version == "debian" else tuple(map(int, version.partition("-")[0].split(".")))
 
 
 def pytest_itemcollected(item: pytest.Function) -> None:

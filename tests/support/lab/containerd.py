@@ -105,7 +105,7 @@ def containerd_versions() -> dict[str, ContainerdBuild]:
     daemons = [*sorted(TOOLS.glob("containerd-*/containerd")), SYSTEM]
     for daemon in daemons:
         if daemon.exists() and daemon.with_name("ctr").exists():
-            version = re.search(r"\b(\d+\.\d+\.\d+)", run(str(daemon), "--version"))
+            version = re.search(r"\b(\d+\.\d+\.\d+(?:-(?:beta|rc)\.\d+)?)", run(str(daemon), "--version"))
             if version:
                 found.setdefault(version[1], ContainerdBuild(version[1], daemon, daemon.with_name("ctr")))
     return found
