@@ -16,6 +16,7 @@ import pytest
 from kubelab.programs import program
 from lab import images
 from lab.kubelet import pull, remove
+from lab.line_edits import edit
 from lab.node import MIRROR_PORT, metrics_in
 from lab.process import wait_until
 from lab.registry import HOST
@@ -83,10 +84,10 @@ def gets_layer(connection, name, image):
     return len(response.read()) == image.blobs[1].size and response.status == 200
 
 
-def expose(file):
+def expose(file, command='chmod 644 "$1"'):
     """Make the file readable, and wait until its key has left it."""
     before = certificate_in(file.read_bytes())
-    file.chmod(0o644)
+    edit(command, file)
     wait_until(lambda: certificate_in(file.read_bytes()) != before, what="the key to leave the file")
 
 
@@ -149,7 +150,7 @@ def test_each_exposed_key_is_replaced_and_no_pull_fails_in_an_outage(lab, file, 
         return found
 
     shutil.copy(file, exposed := tmp_path / "exposed")
-    expose(file)
+    expose(file, 'umask 022; grep -v unwanted "$1" >"$1.new"; mv "$1.new" "$1"')
     with connect(node, exposed) as stale, connect(node, file) as current:
         assert (gets_layer(stale, *private), gets_layer(current, *private)) == (False, True)
     assert is_shared(lab)

@@ -81,7 +81,9 @@ def record(shared_lab):
         for port in RECORDED:
             with node.namespace.entered():
                 server = stack.enter_context(ThreadingTCPServer(("", port), Recorder))
-            server.tls = IDENTITY.server_context() if port == RECORDED_MIRROR else tls
+            server.tls = (
+                IDENTITY.server_context(clients=[IDENTITY.certificate]) if port == RECORDED_MIRROR else tls
+            )
             server.record = record
             threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
             stack.callback(server.shutdown)
