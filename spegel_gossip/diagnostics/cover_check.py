@@ -79,12 +79,12 @@ class CoverCheck:
 
 
 def _gap_of(image: ReportedImage) -> CoverGap:
-    """This node cannot tell whether another node has the layers that it lacks."""
+    """This node cannot tell whether another node has the layers that it lacks, or whether any has pods."""
     gap = CoverGap.of_code(image.gap)
     is_in_doubt = not image.is_complete and (
         gap.state.is_covered or gap in {CoverGap.INCOMPLETE, CoverGap.WITHHELD}
     )
-    return CoverGap.UNASSESSED if is_in_doubt else gap
+    return CoverGap.UNASSESSED if is_in_doubt or gap is CoverGap.LAYOUT_ONLY else gap
 
 
 def _login_finding(names: list[Reference], settings: PolicySettings) -> Iterator[Finding]:

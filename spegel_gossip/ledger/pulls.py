@@ -62,7 +62,7 @@ SETTLING_TIME: Final = 2.0
 MAX_PULL_RECORDS: Final = 512
 MAX_PULL_BLOBS: Final = 512
 MAX_MANIFESTS: Final = 256
-"""At the limit, reports may lack a pull's size."""
+"""At the limit, reports may lack a running pull or its size."""
 MAX_UNREQUESTED: Final = 4_096
 """At the limit, reports omit the oldest blob that bypassed the mirror."""
 
@@ -427,6 +427,7 @@ class Ledger:
             is_own = not pull.blobs or not children.isdisjoint(pull.downloads)
             if is_own and self._arrived_at(digest) >= pull.started_at:
                 self._take_root_by_tag(pull, digest, now)
+        # A pull by root has taken every request since its manifest's. It now keeps only its own.
         for key, pull in list(self._by_root.items()):
             if key in self._by_root and digest in (parts := self._parts_of(pull)):
                 pull.downloads = self._downloads_during(pull, parts - pull.shared.keys())
@@ -442,10 +443,9 @@ class Ledger:
 
     def is_news(self, name: Reference, digest: Digest) -> bool:
         """Return whether a stored image may end a pull, so that its manifests are worth reading."""
-        is_begun = any(key.digest == digest or _is_same_repository(key, name) for key in self._by_root)
-        return (
-            is_begun or self._arrived_at(digest) >= self.observing_since or bool(self._pulls_of(name, digest))
-        )
+        if any(key.digest == digest or _is_same_repository(key, name) for key in self._by_root):
+            return True
+        return self._arrived_at(digest) >= self.observing_since or bool(self._pulls_of(name, digest))
 
     def copy_stored(self, name: Reference, digest: Digest) -> None:
         """Record a warm image or a spare, which ends no pull."""
@@ -660,17 +660,16 @@ class Ledger:
                 yield pull
 
     def unfinished_images(self, now: float) -> list[PullRecord]:
-        """Return the recent pulls by root whose first manifest is stored, oldest first.
+        """Return the recent pulls by root whose first manifest has been read, oldest first.
 
         Each has a tag only if no other name was waiting for its manifest.
         """
         recent = (pull for pull in self._by_root.values() if now - pull.active_at < PULL_TTL)
-        return [
-            pull
-            for pull in recent
-            if pull.root and (root := (pull.downloads | pull.shared).get(pull.root))
-            if root.is_stored and not self._is_unread(root)
-        ]
+        return [pull for pull in recent if self._has_read_root(pull)]
+
+    def _has_read_root(self, pull: PullRecord) -> bool:
+        root = (pull.downloads | pull.shared).get(pull.root) if pull.root else None
+        return root is not None and not self._is_unread(root)
 
     def stalled(self, now: float) -> list[PullRecord]:
         """Return the pulls whose downloads have stopped.

@@ -140,6 +140,7 @@ def test_a_missing_tag_has_no_roll_out_and_a_stopped_pull_is_no_holder(demo):
     demo.page.type("pattern", "")
 
 
+@pytest.mark.matrix
 def test_the_images_are_described_as_the_demos_clients_get_them_in_an_outage(demo):
     first, second, third, _ = demo.nodes
     (name, digest), (latest, _) = demo.push("outage:v1"), demo.push("outage:latest")
