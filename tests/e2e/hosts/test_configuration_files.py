@@ -15,7 +15,7 @@ from spegel_gossip.pullpath.containerd_config.config_toml import (
     from_files,
     parse_release,
 )
-from spegel_gossip.pullpath.containerd_config.files import DEFAULT_FILE, read_files
+from spegel_gossip.pullpath.containerd_config.files import DEFAULT_FILE, DEFAULT_IMPORT, read_files
 
 CONTAINERD_VERSIONS = BOTH
 DIFFERS_BY_VERSION = True
@@ -57,7 +57,7 @@ def test_conf_d_is_read_exactly_if_containerd_loads_it(build: ContainerdBuild, t
         "",
         "imports = []",
         'Imports = ["other.toml"]',
-        'imports = ["conf.d/*.toml"]',
+        f'imports = ["{DEFAULT_IMPORT}"]',
     ):
         if imports is not None:
             (directory / "config.toml").write_text(f"version = 2\n{imports}\n")
