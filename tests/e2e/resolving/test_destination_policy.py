@@ -4,12 +4,16 @@ The twin's example `private_addresses` has a moved registry, Docker Hub, and tok
 """
 
 import json
+import ssl
 import threading
 from contextlib import closing, contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
+from fakes.kube_cluster import FakeCluster
+from fakes.kube_objects import mirror_pod, workload
+from fakes.kubectl_server import serving_kubectl
 from lab import images
 from lab.kubelet import back_off, pull
 from lab.platforms import CERTS, MIRROR, default_chart
@@ -29,6 +33,8 @@ SINCE = "2.0"
 
 PUBLIC_ADDRESS = "11.88.0.1"
 """The node routes it to itself."""
+
+TOKEN_ON_LOOPBACK = f'Bearer realm="http://127.0.0.1:{TOKEN_PORT}/token"'
 
 
 def start(lab, nodes, *flags):
@@ -124,7 +130,7 @@ class Challenger(BaseHTTPRequestHandler):
     def do_GET(self):
         self.server.agents.add(self.headers["User-Agent"].partition("/")[0])
         self.send_response(401)
-        self.send_header("WWW-Authenticate", f'Bearer realm="http://127.0.0.1:{TOKEN_PORT}/token"')
+        self.send_header("WWW-Authenticate", self.server.challenge)
         self.send_header("Content-Length", "0")
         self.end_headers()
 
@@ -135,11 +141,11 @@ class Challenger(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def challenging(node, address, port, tls=None):
+def challenging(node, address, port, tls=None, challenge=TOKEN_ON_LOOPBACK):
     """Run a server in the node's own namespace, and yield the programs that have asked it."""
     with node.namespace.entered():
         server = ThreadingHTTPServer((address, port), Challenger)
-    server.agents = set()
+    server.agents, server.challenge = set(), challenge
     if tls:
         server.socket = tls.wrap_socket(server.socket, server_side=True)
     threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
@@ -173,3 +179,29 @@ def test_a_public_registry_sends_nobody_to_a_token_service_on_loopback(lab, boot
     assert (at_loopback, found) == (
         (set(), ["destination-policy"]) if has_policy else (at_registry, ["denied"])
     )
+
+
+@pytest.mark.matrix
+def test_why_names_the_missing_secret_at_a_registry_that_rejects_the_entrys_certificate(
+    lab, boot, tmp_path, monkeypatch
+):
+    (node,) = boot(
+        default_chart(files={"/etc/hosts": f"127.0.0.1 localhost\n{PUBLIC_ADDRESS} {HOST}\n"}), count=1
+    )
+    node.namespace.run("ip", "route", "replace", "local", PUBLIC_ADDRESS, "dev", "lo")
+    start(lab, [node])
+    name, cluster = f"{HOST}/team/app:v1", FakeCluster(tmp_path, node.path("/var/lib/spegel-gossip"), 0)
+    monkeypatch.setattr(lab.registry.token_tls, "verify_mode", ssl.CERT_OPTIONAL)
+
+    with (
+        challenging(node, PUBLIC_ADDRESS, 443, lab.registry.token_tls, 'Basic realm="lab"'),
+        serving_kubectl(tmp_path / "kubectl", cluster.describe),
+    ):
+        error = pull(node, name).error
+        pod = workload(name, state={"waiting": {"reason": "ErrImagePull", "message": error}})
+        cluster.set(pods=[mirror_pod("n1"), pod])
+        (found,) = json.loads(cluster.laptop().run("why", "api", "-n", "shop", "--json").stdout)["images"]
+
+    assert "tls: unknown certificate authority" in error
+    assert (found["cause"], found["is_inferred"]) == ("denied", False), found
+    assert "the pod has no pull secret" in found["reason"]
