@@ -50,10 +50,6 @@ spec:
           protocol: UDP
         - port: 21501
           protocol: TCP
-        - port: 29501
-          protocol: UDP
-        - port: 29501
-          protocol: TCP
   egress:
     # The same traffic between mirrors, outbound.
     - to:
@@ -65,10 +61,6 @@ spec:
         - port: 21501
           protocol: UDP
         - port: 21501
-          protocol: TCP
-        - port: 29501
-          protocol: UDP
-        - port: 29501
           protocol: TCP
     # Probes that tell whether a registry is down.
     - ports:

@@ -40,7 +40,7 @@ def test_each_peer_of_metrics_from_means_what_it_means_in_a_network_policy(rende
 
     rules = host_policy(render, "metricsFrom", [peer for peer, _ in cases])["ingress"]
 
-    port = {"toPorts": [{"ports": [{"port": one, "protocol": "TCP"} for one in ("21502", "29502")]}]}
+    port = {"toPorts": [{"ports": [{"port": "21502", "protocol": "TCP"}]}]}
     assert [rule for rule in rules if "fromEntities" not in rule] == [source | port for _, source in cases]
 
 
@@ -63,9 +63,7 @@ def test_the_nodes_networks_get_only_the_peer_port_in_both_directions(render):
 
     policy = host_policy(render, "cilium.nodeCIDRs", networks)
 
-    ports = [
-        {"ports": [{"port": port, "protocol": one} for port in ("21501", "29501") for one in ("UDP", "TCP")]}
-    ]
+    ports = [{"ports": [{"port": "21501", "protocol": one} for one in ("UDP", "TCP")]}]
     for direction, key in (("ingress", "fromCIDR"), ("egress", "toCIDR")):
         assert [rule for rule in policy[direction] if key in rule] == [{key: networks, "toPorts": ports}]
 

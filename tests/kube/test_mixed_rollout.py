@@ -1,4 +1,4 @@
-"""Pods of two releases, which have different ports, under the policies of an upgrade and of its rollback.
+"""Pods of two releases, with different peer ports, under the policies of an upgrade and of its rollback.
 
 k3s enforces the NetworkPolicy, and Cilium enforces both kinds. The tests also read the policies themselves.
 """
@@ -17,7 +17,7 @@ from kube.upgrading import assert_shares, continuous_pulls, upgraded_nodes
 from kubelab.archives import read_archive
 from kubelab.cluster import ROOT
 from kubelab.programs import program
-from lab.built import PREVIOUS_PEER_PORT, previous_image_archive, previous_release
+from lab.built import previous_image_archive, previous_release
 from lab.node import PEER_PORT
 from lab.process import wait_until
 from lab.registry import HOST
@@ -25,6 +25,8 @@ from lab.registry import HOST
 pytestmark = pytest.mark.timeout(900)
 
 INSTALL = "docs/install/helm.md"
+OLD_PEER_PORT = 29501
+PREVIOUS = f"--set=image.tag=previous,service.router.port={OLD_PEER_PORT}"
 WHERE = ("-n", NAMESPACE)
 PODS, HOSTS = "NetworkPolicy", "CiliumClusterwideNetworkPolicy"
 VALUES = {
@@ -127,13 +129,13 @@ def test_both_releases_share_images_in_an_upgrade_and_its_rollback(cluster, rele
         )
 
     def assert_both_releases_share():
-        assert open_peer_ports(cluster, kind) == {PEER_PORT, PREVIOUS_PEER_PORT}
+        assert open_peer_ports(cluster, kind) == {PEER_PORT, OLD_PEER_PORT}
         assert_shares(cluster, release, holder=old, puller=new)
         assert_shares(cluster, release, holder=new, puller=old)
 
     old, new, _ = cluster.nodes
     name, chart, *options = release.chart(VALUES[kind], "updateStrategy.type=OnDelete")
-    helm("install", name, str(previous_release() / "deploy/chart"), *options, "--set=image.tag=previous")
+    helm("install", name, str(previous_release() / "deploy/chart"), *options, PREVIOUS)
     release.wait_ready(len(cluster.nodes))
 
     with continuous_pulls(cluster):
@@ -158,7 +160,6 @@ def test_both_releases_share_images_in_an_upgrade_and_its_rollback(cluster, rele
 @pytest.mark.matrix
 @pytest.mark.parametrize("kind", [None])
 def test_kubectl_applies_the_manifests_of_either_release_over_the_others(cluster, release):
-    """kubectl merges a list of ports by number, and the previous release declares one number twice."""
     apply = code_block(INSTALL, "deploy/manifests/spegel-gossip.yaml").replace("REGISTRY", HOST)
     apply = apply.replace("spegel-gossip.yaml", cluster.values_file)
     cluster.kubectl("create", "secret", "generic", f"{NAME}-key", f"--from-literal=key={'A' * 43}=", *WHERE)

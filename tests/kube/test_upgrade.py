@@ -8,7 +8,7 @@ from kube.policies import PYTHON
 from kube.release import CHART, IMAGE, NAME, NAMESPACE, Release
 from kube.upgrading import assert_shares, continuous_pulls, upgraded_nodes
 from kubelab.archives import read_archive
-from lab.built import PREVIOUS_MIRROR_PORT, previous_image_archive, previous_release
+from lab.built import previous_image_archive, previous_release
 from lab.node import MIRROR_PORT
 from lab.process import CommandError, wait_until
 from lab.registry import HOST
@@ -75,7 +75,6 @@ def test_old_and_new_nodes_share_images_during_the_manuals_upgrade(cluster, rele
     assert upgraded_nodes(cluster, release) == cluster.nodes
     assert (release.key(), release.restarts()) == (key, 0)
     assert nodes_with(cluster, MIRROR_PORT) == cluster.nodes
-    assert nodes_with(cluster, PREVIOUS_MIRROR_PORT) == []
 
 
 def test_a_job_on_the_host_network_listens_on_pytorchs_ports(cluster, release):
@@ -98,17 +97,16 @@ def test_the_previous_release_works_again_after_a_rollback(cluster, release):
         release.wait_ready(len(cluster.nodes))
 
     assert (upgraded_nodes(cluster, release), release.restarts()) == ([], 0)
-    assert nodes_with(cluster, MIRROR_PORT) == []
-    assert nodes_with(cluster, PREVIOUS_MIRROR_PORT) == cluster.nodes
+    assert nodes_with(cluster, MIRROR_PORT) == cluster.nodes
     assert_shares(cluster, release, holder=cluster.nodes[0], puller=cluster.nodes[1])
 
 
 @pytest.mark.matrix
-def test_an_upgrade_that_reuses_the_values_keeps_the_previous_ports(cluster, release):
+def test_an_upgrade_that_reuses_the_values_works(cluster, release):
     cluster.helm("upgrade", NAME, str(CHART), "-n", NAMESPACE, "--reuse-values", "--set=image.tag=dev")
     release.wait_ready(len(cluster.nodes))
 
-    assert upgraded_nodes(cluster, release) == nodes_with(cluster, PREVIOUS_MIRROR_PORT) == cluster.nodes
+    assert upgraded_nodes(cluster, release) == nodes_with(cluster, MIRROR_PORT) == cluster.nodes
     assert_shares(cluster, release, holder=cluster.nodes[0], puller=cluster.nodes[1])
 
 

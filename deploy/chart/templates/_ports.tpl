@@ -1,8 +1,8 @@
 {{/*
-The ports that a network policy opens, as a JSON list. Takes (list ROOT NAME_PREFIX PORT PREVIOUS_DEFAULT).
+The ports that a network policy opens, as a JSON list. Takes (list ROOT NAME_PREFIX PORT).
 
 A policy changes at once, but the pods change one by one. So the list also has the ports of the running pods. Without
-cluster access, as under Argo CD, those pods are assumed to have the previous release's default.
+cluster access, as under Argo CD, those pods are unknown.
 */}}
 {{- define "spegel-gossip.portsInUse" -}}
 {{- $root := index . 0 }}
@@ -10,7 +10,6 @@ cluster access, as under Argo CD, those pods are assumed to have the previous re
 {{- $ports := list (int (index . 2)) }}
 {{- $selector := include "spegel-gossip.selectorLabels" $root | fromYaml }}
 {{- $pods := lookup "v1" "Pod" (include "spegel-gossip.namespace" $root) "" }}
-{{- if not $pods }}{{ $ports = append $ports (index . 3) }}{{ end }}
 {{- range $pods.items }}
 {{- if deepEqual $selector (pick (.metadata.labels | default dict) "app.kubernetes.io/name" "app.kubernetes.io/instance") }}
 {{- range .spec.containers }}
@@ -24,11 +23,11 @@ cluster access, as under Argo CD, those pods are assumed to have the previous re
 {{- end }}
 
 {{- define "spegel-gossip.peerPorts" -}}
-{{- include "spegel-gossip.portsInUse" (list . "peers-" .Values.service.router.port 29501) }}
+{{- include "spegel-gossip.portsInUse" (list . "peers-" .Values.service.router.port) }}
 {{- end }}
 
 {{- define "spegel-gossip.statusPorts" -}}
-{{- include "spegel-gossip.portsInUse" (list . "status" .Values.service.metrics.port 29502) }}
+{{- include "spegel-gossip.portsInUse" (list . "status" .Values.service.metrics.port) }}
 {{- end }}
 
 {{/*

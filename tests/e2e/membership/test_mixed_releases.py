@@ -1,12 +1,11 @@
 """Mirrors of this release and of the previous one form one cluster. tests/kube/test_upgrade.py adds Helm."""
 
-import json
 from itertools import count
 
 import pytest
 
 from lab import images, kubelet
-from lab.built import PREVIOUS_MIRROR_PORT, PREVIOUS_PEER_PORT, previous_mirror
+from lab.built import previous_mirror
 from lab.node import MIRROR_PORT
 from lab.process import wait_until
 from lab.warming import ROOMY, wait_idle, wait_warm
@@ -17,26 +16,14 @@ IS_STOCK = True
 _seeds = count(1)
 
 
-@pytest.fixture(autouse=True)
-def open_the_previous_port(lab):
-    for node in lab.nodes:
-        for protocol in ("tcp", "udp"):
-            rule = ("-I", "INPUT", "-p", protocol, "--dport", str(PREVIOUS_PEER_PORT), "-j", "ACCEPT")
-            node.namespace.run(node.namespace.iptables, *rule)
-
-
 def run_releases(lab, *flags, new, kills=False):
-    """Run this release on the nodes named in `new`, and the previous one on the others. State is kept.
-
-    Each release has its own default ports. The seeds have no port, like those from the chart's Service.
-    """
-    previous = previous_mirror(has_own_ports=True)
+    """Run this release on the nodes named in `new`, and the previous one on the others. State is kept."""
+    previous = previous_mirror()
     for node in lab.nodes:
         is_new = node.name in new
         if node.is_ready():
             if is_new == runs_this_release(node):
                 continue
-            wait_saved_peers(lab, node)
             if kills:
                 node.kill()
             else:
@@ -48,8 +35,7 @@ def run_releases(lab, *flags, new, kills=False):
         wait_until(lambda one=node: live_members(one) == own_records(lab), what=f"{node.name} to see all")
         assert runs_this_release(node) == (node.name in new)
         entries = "".join(file.read_text() for file in node.hosts.glob("*/hosts.toml"))
-        named = {port for port in (MIRROR_PORT, PREVIOUS_MIRROR_PORT) if f"127.0.0.1:{port}" in entries}
-        assert named == {MIRROR_PORT if node.name in new else PREVIOUS_MIRROR_PORT}
+        assert f"127.0.0.1:{MIRROR_PORT}" in entries
 
 
 def live_members(node):
@@ -60,17 +46,6 @@ def live_members(node):
 
 def own_records(lab):
     return {node.name: live_members(node)[node.name] for node in lab.nodes}
-
-
-def wait_saved_peers(lab, node):
-    """A node finds peers on another port only through the addresses that it has saved."""
-    file = node.directory / "state" / "members.json"
-
-    def has_saved_a_peer():
-        saved = {f"{host}:{port}" for host, port in json.loads(file.read_text())["addresses"]}
-        return any(saved & {*addresses} for name, addresses in own_records(lab).items() if name != node.name)
-
-    wait_until(has_saved_a_peer, what=f"{node.name} to save a peer's address")
 
 
 def runs_this_release(node):

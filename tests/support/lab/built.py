@@ -5,16 +5,12 @@ import re
 from pathlib import Path
 
 from lab.absent import not_run
-from lab.node import MIRROR_PORT, PEER_PORT, STATUS_PORT
 from spegel_gossip.version import __version__
 
 _ROOT = Path(__file__).resolve().parents[3]
 _DIST = _ROOT / "dist"
 _PREVIOUS = _ROOT / ".tools" / "previous"
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
-
-PREVIOUS_MIRROR_PORT = 29500
-PREVIOUS_PEER_PORT = 29501
 
 
 def image_archive() -> Path:
@@ -32,16 +28,9 @@ def previous_release() -> Path:
     return _PREVIOUS
 
 
-def previous_mirror(*, has_own_ports: bool = False) -> dict[str, str]:
-    """Return the environment in which a lab node runs the previous release, by default on the lab's ports.
-
-    The status port is always the lab's, because the lab reads a node's readiness there.
-    """
-    ports = {"STATUS": f"127.0.0.1:{STATUS_PORT}"}
-    if not has_own_ports:
-        ports |= {"REGISTRY": f"127.0.0.1:{MIRROR_PORT}", "PEER": f"[::]:{PEER_PORT}"}
-    listeners = {f"SPEGEL_GOSSIP_{name}_LISTEN": address for name, address in ports.items()}
-    return {"PYTHONPATH": str(previous_release() / "site"), **listeners}
+def previous_mirror() -> dict[str, str]:
+    """Return the environment in which a lab node runs the previous release."""
+    return {"PYTHONPATH": str(previous_release() / "site")}
 
 
 def previous_image_archive() -> Path:
