@@ -80,10 +80,15 @@ def draw(seed, *, is_quick=False, checks_logins=False):
     if not seed % 2 and not any(one.name == "Docker Hub" for one in stories):
         stories.append(_HubDice(f"hub {seed}", is_quick).story())
     if not seed % 2 and (spares := _GATEWAYS.get(setup.header) or _GATEWAYS.get(setup.proxy)):
-        stories.append(Story((Change("tag moves"), Pull(faults=(Fault(spares=spares),))), access="public"))
+        stories.append(_behind_a_gateway(spares))
     if checks_logins:
         setup, stories = replace(setup, policy="login"), map(dice.with_own_logins, stories)
     return Scenario(tuple(stories), setup)
+
+
+def _behind_a_gateway(spares):
+    changes = ("headers leave config.toml", "mirror restarts", "tag moves")
+    return Story((*map(Change, changes), Pull(faults=(Fault(spares=spares),))), access="public")
 
 
 def _is_quick(step):
