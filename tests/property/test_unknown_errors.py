@@ -5,6 +5,7 @@ which leaves the proof to the probes. It takes an image for public only after a 
 """
 
 from types import SimpleNamespace
+from unittest import mock
 
 import grpc
 import pytest
@@ -19,6 +20,7 @@ from spegel_gossip.net.http.head import Request
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference, pinned
+from spegel_gossip.probes.all_hosts import RegistryProber
 from spegel_gossip.probes.login import NO_LOGIN, LoginIdentity
 from spegel_gossip.probes.results import Contact, Opinion, ProbeOutcome, ProbeResult, ResolveStep
 from spegel_gossip.pullpath.second_opinion import ContainerdOpinion
@@ -179,3 +181,22 @@ def test_an_unknown_error_proves_no_outage_no_refusal_and_no_public_image(
     trio.run(check)
     refusals = {PullProblem.UNAUTHORISED, PullProblem.UNKNOWN_IMAGE, PullProblem.UNSUPPORTED}
     assert _translate_error(error).problem not in refusals
+
+
+def test_a_probe_that_fails_only_for_the_real_name_proves_nothing_by_itself(state_dir):
+    class Gateway(Containerd):
+        async def resolve(self, image, query):
+            if query.reference == str(NAME):
+                return await super().resolve(image, query)
+            raise _translate_error(Exception(f"failed to resolve image: {query.reference}: not found"))
+
+    async def probe(_prober, name):
+        outcome = ProbeOutcome.FAILED if name == NAME else ProbeOutcome.NOT_FOUND
+        return ProbeResult(outcome, "", Contact.RESPONDED, endpoint=REGISTRY, status=503)
+
+    containerd = Gateway(CallError(grpc.StatusCode.UNKNOWN, "a message of a later release"), "2.4.4")
+    node = {"release": "2.4.4", "may_redirect": False, "hosts": [REGISTRY], "own": NO_LOGIN}
+    opinion = opinion_of(containerd, state_dir, **node)
+
+    with mock.patch.object(RegistryProber, "probe", probe):
+        assert trio.run(opinion.ask, NAME, trio.run(probe, None, NAME)) is Opinion.UNSURE

@@ -2,7 +2,7 @@
 
 containerd's files cannot tell: the mirror may not see them all, and containerd reads them only when it
 starts. Nor can the requests that pass the mirror, because those of `ctr` look like a pod's. So the mirror
-begins a pull through CRI, and ends it at its first request. No registry sees that pull.
+begins a pull through CRI, and ends it as soon as it reaches the mirror.
 
 The headers may be credentials. They stay in memory, and go back only to the containerd that has sent them.
 """
@@ -10,6 +10,8 @@ The headers may be credentials. They stay in memory, and go back only to the con
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Final
+
+import trio
 
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.pullpath.model import PullPath
@@ -23,27 +25,27 @@ class CriHeaders:
     def __init__(self, path: PullPath, tester: PullTester) -> None:
         self._path = path
         self._tester = tester
+        self._turn = trio.Lock()
         self._known: tuple[int, Mapping[str, str]] | None = None
         """When containerd created its socket, and the headers that it has sent since."""
 
     async def of(self, name: Reference) -> Mapping[str, str] | None:
-        """Return the headers, or None if they are unknown because CRI does not ask the mirror first."""
-        with suppress(OSError, ValueError):
-            socket = await run_in_thread(self._path.containerd_address.stat, abandon_on_cancel=True)
-            if self._known and self._known[0] == socket.st_mtime_ns:
-                return self._known[1]
-            self._known = None
-            if (headers := await self._ask(name)) is not None:
-                self._known = socket.st_mtime_ns, headers
-            return headers
+        """Return the headers, or None if they are unknown because CRI's pull has not reached the mirror."""
+        async with self._turn:
+            with suppress(OSError, ValueError):
+                socket = await run_in_thread(self._path.containerd_address.stat, abandon_on_cancel=True)
+                if self._known and self._known[0] == socket.st_mtime_ns:
+                    return self._known[1]
+                self._known = None
+                if (headers := await self._ask(name)) is not None:
+                    self._known = socket.st_mtime_ns, headers
+                return headers
         return None
 
     async def _ask(self, name: Reference) -> Mapping[str, str] | None:
         path = self._path
-        if not await run_in_thread(path.lists_mirror_first, name.registry, abandon_on_cancel=True):
-            return None
         listed = await run_in_thread(path.hosts, name.registry, abandon_on_cancel=True)
-        if (request := await self._tester.first_request(name)) is None:
+        if not listed.has_mirror or (request := await self._tester.first_request(name)) is None:
             return None
         own_agent = "user-agent", f"containerd/{path.daemon_version()}"
         return for_every_host(request.headers, [*listed.mirror_headers, own_agent])

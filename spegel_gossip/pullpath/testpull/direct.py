@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final, Protocol
 from urllib.parse import urlsplit
 
+import structlog
 import trio
 
 from spegel_gossip.interfaces.pulling import PullFailedError, PullLogin, PullProblem
@@ -35,6 +36,8 @@ from spegel_gossip.pullpath.testpull.results import (
 )
 from spegel_gossip.stores.containerd.error_chain import read_error
 from spegel_gossip.stores.containerd.resolving import NameQuery
+
+log = structlog.get_logger(__name__)
 
 TEST_HEADER: Final = "spegel-gossip-test"
 """Lets a registry's log tell a test from a pod's pull. Its value is random, and the same for a whole test."""
@@ -65,7 +68,7 @@ class DirectTester:
     ) -> None:
         self._resolver = resolver
         self._state_dir = state_dir
-        self._cri_headers = cri_headers
+        self.cri_headers = cri_headers
 
     async def pull(self, name: Reference, host: FailedHost, *, deadline: float) -> Result:
         result, detail, challenges = Result.UNCLEAR, "", list[None]()
@@ -76,7 +79,8 @@ class DirectTester:
                     result = Result.PENDING
                     noting = replace(query, on_challenge=lambda: challenges.append(None))
                     result, detail = await self._send(name, host, noting)
-        except InexactTestError:
+        except InexactTestError as exc:
+            log.info("could not test a registry directly", registry=name.registry, reason=exc.detail)
             return Result.NOT_REDIRECTED
         if challenges and host.failure.contact < Contact.RESPONDED:
             result = Result.GOT_FURTHER
@@ -118,7 +122,7 @@ class DirectTester:
         if host.is_survey:  # The node's headers and client certificates may be a login.
             endpoint = replace(endpoint, headers=(), client_files=())
         else:
-            headers = await self._cri_headers(name)
+            headers = await self.cri_headers(name)
         if headers is None:
             raise InexactTestError("CRI has not shown the mirror its headers")
         url, wanted = urlsplit(endpoint.url), name if host.is_asked_for_content else pinned(name, mark)

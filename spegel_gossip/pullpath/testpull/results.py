@@ -46,7 +46,7 @@ class Route(Enum):
     """CRI asks all hosts, each with its own settings."""
 
     MIRROR = auto()
-    """CRI asks no host, because the mirror ends the pull at its first request."""
+    """The pull ends at its first request to the mirror."""
 
 
 class Result(Enum):

@@ -30,10 +30,8 @@ def set_headers(bench, headers):
 def started(shared_lab, tmp_path_factory):
     with ExitStack() as stack:
         stack.callback(shared_lab.end_nodes)
-        monkeypatch = stack.enter_context(pytest.MonkeyPatch.context())
-        bench = Bench(shared_lab, stack, monkeypatch, tmp_path_factory.mktemp("bench"))
+        bench = Bench(shared_lab, stack, None, tmp_path_factory.mktemp("bench"))
         shared_lab.registry.start(tokens=bench.tokens)
-        bench.set_for_containerd_alone()
         set_headers(bench, HEADERS)
         bench.start(bench.registry.url)
         yield bench
@@ -154,6 +152,21 @@ def test_a_failing_cache_before_a_firewalled_registry_is_covered_at_once(bench, 
     cache.rule = lambda _request: 503
 
     assert pull(bench.puller, bench.name("v1")) == result(image)
+
+
+@pytest.mark.matrix
+def test_a_closed_port_is_covered_although_a_cache_comes_before_the_mirror(bench):
+    cache, registry = bench.front(), bench.front()
+    cache.rule = lambda _request: 404
+    route(bench, registry.url)
+    image = hold(bench)
+    file = bench.puller.hosts / bench.host / "hosts.toml"
+    file.write_text(file.read_text().replace("[host]\n", f'[host."{cache.url}"]\n'))
+    set_headers(bench, HEADERS)
+
+    registry.close()
+
+    bench.assert_covered(image)
 
 
 def test_a_restarted_containerd_is_asked_for_its_headers_again(bench, request):

@@ -127,8 +127,7 @@ async def test_cri_is_asked_once_for_each_start_of_containerd(tmp_path):
 
     path = SimpleNamespace(
         containerd_address=socket,
-        lists_mirror_first=lambda _: True,
-        hosts=lambda _: SimpleNamespace(mirror_headers=()),
+        hosts=lambda _: SimpleNamespace(has_mirror=True, mirror_headers=()),
         daemon_version=lambda: "2.4.4",
     )
     headers = CriHeaders(path, SimpleNamespace(first_request=first_request))
