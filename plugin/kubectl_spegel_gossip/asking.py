@@ -5,6 +5,7 @@ Registries lock accounts, so a login that a registry has not accepted is sent to
 
 from collections.abc import Sequence
 from dataclasses import replace
+from http import HTTPStatus
 
 from kubectl_spegel_gossip import session
 from kubectl_spegel_gossip.causes import cause_of
@@ -21,8 +22,8 @@ class Asking:
     def __init__(self, kubectl: Kubectl) -> None:
         self._kubectl = kubectl
         self._by_image: dict[tuple[str, Login | None], Reply] = {}
-        self._refused: dict[tuple[str, bool, Login | None], Reply] = {}
-        """By registry, and by whether the question was about a download."""
+        self._refused: dict[tuple[str, Login | None], Reply] = {}
+        """By registry: the reply for all other images, to which a login is not sent again."""
 
     def ask(self, mirror: Mirror, question: Question) -> Reply:
         """Try the logins in turn, as the kubelet does."""
@@ -39,12 +40,15 @@ class Asking:
 
     def _ask_once(self, mirror: Mirror, question: Question, login: Login | None) -> Reply:
         image = question.image
-        at_registry = image.partition("/")[0], question.is_download, login
+        at_registry = image.partition("/")[0], login
         if known := self._by_image.get((image, login)) or self._refused.get(at_registry):
             return known
         reply = self._by_image[image, login] = self._send(mirror, image, login)
-        if login and any(one.phase is Phase.TOKEN or cause_of(one).is_about_login for one in reply.errors):
-            self._refused[at_registry] = reply
+        if login and reply.errors and _may_be_failed_login(error := reply.errors[0]):
+            # Any other error may concern only this image.
+            is_general = error.phase is Phase.TOKEN and cause_of(error).code == "login-rejected"
+            not_asked = Reply(obstacle=f"the login may have failed for {image}, so it was not sent again")
+            self._refused[at_registry] = reply if is_general else not_asked
         return reply
 
     def _send(self, mirror: Mirror, image: str, login: Login | None) -> Reply:
@@ -65,8 +69,13 @@ def _reply_in(report: Json) -> Reply:
     if report["obstacle"] or not errors:
         return Reply(obstacle=report["obstacle"])
     # The registry is the last host. An earlier one's 404 says little, but a site may have only its cache.
-    refusals = [one for one in errors if cause_of(one).is_about_login]
-    return Reply(errors=[errors[-1] if _has_responded(errors[-1]) or not refusals else refusals[0]])
+    registry = report["failures"][-1]["url"]
+    responses = [
+        error
+        for failure, error in zip(report["failures"], errors, strict=True)
+        if _has_responded(error) and (failure["url"] == registry or _status(error) != HTTPStatus.NOT_FOUND)
+    ]
+    return Reply(errors=(responses or errors)[-1:])
 
 
 def _error_of(failure: Json) -> PullError:
@@ -79,8 +88,19 @@ def _error_of(failure: Json) -> PullError:
 def _as_download(error: PullError) -> PullError:
     """Containerd has asked for the digest as it does for a name."""
     phase = Phase.DOWNLOAD if error.phase is Phase.NAME else error.phase
-    return replace(error, phase=phase, is_resolved=True, status=error.status or cause_of(error).status)
+    return replace(error, phase=phase, is_resolved=True, status=_status(error))
 
 
 def _has_responded(error: PullError) -> bool:
-    return bool(error.status or cause_of(error).status) or error.phase is Phase.TOKEN
+    return bool(_status(error)) or error.phase is Phase.TOKEN
+
+
+def _status(error: PullError) -> int:
+    return error.status or cause_of(error).status
+
+
+def _may_be_failed_login(error: PullError) -> bool:
+    """A token that lacks a scope was issued, so its login has not failed."""
+    cause = cause_of(error)
+    is_refusal = cause.is_about_login and "insufficient_scope" not in error.direct_text
+    return is_refusal or error.phase is Phase.TOKEN or cause.code == "timeout"

@@ -36,6 +36,7 @@ from kubectl_spegel_gossip.workloads import (
     WORKLOAD_KINDS,
     Keyring,
     Need,
+    by_owner,
     keyring_of,
     needs_of,
     owners_of,
@@ -54,6 +55,7 @@ _NOT_HELD: Final = (
     "no node has this image, or a filter excludes it from the mirror",
     f"while the registry is up, run `{PROGRAM} prefetch IMAGE`",
 )
+_NOT_TRIED: Final = "cover is unknown: the image changed while the command ran", "run the command again"
 _PREFETCH: Final = re.compile(rf"`{PROGRAM} prefetch [^`]+")
 _ASK_DOCTOR: Final = f"run `{PROGRAM} doctor`"
 
@@ -77,7 +79,9 @@ class Prediction:
     """The output of `images --json`, by the names that pods use, for the nodes that are not `left_out`."""
 
     def __init__(self, catalog: Json, left_out: LeftOut) -> None:
-        unreachable = sorted(one for one in catalog.get("unreachable", ()) if not left_out.includes(one))
+        # A mirror that does not tell the unreachable members apart lists them as missing.
+        silent = catalog["unreachable" if "unreachable" in catalog else "missing"]
+        unreachable = sorted(one for one in silent if not left_out.includes(one))
         uncounted = sorted(one for one in catalog["missing"] if not left_out.includes(one))
 
         self.doubt = ""
@@ -191,8 +195,9 @@ def _without_own(
     """Return the pods and templates but the mirror's, as no mirror runs while its node pulls its image."""
     own = {mirror.pod["metadata"]["uid"] for mirror in release.mirrors}
     own.update(owner["uid"] for mirror in release.mirrors for owner in owners_of(mirror.pod))
+    owned = by_owner([*pods, *(workloads["replicaset"] or ()), *(workloads["job"] or ())])
     templates = (
-        template_of(kind, workload)
+        template_of(kind, workload, owned)
         for kind, found in workloads.items()
         for workload in found or ()
         if workload["metadata"]["uid"] not in own
@@ -281,9 +286,9 @@ def _gap(
         return None
     if row["cause"] not in _BY_LOGIN or (attempt and attempt.has_grant):
         return row["reason"], row["remedy"]
-    if attempt is None or (keyring.problem and (keyring.is_partial or not keyring.logins)):
+    if keyring.problem and (keyring.is_partial or not keyring.logins):
         return keyring.problem
-    return attempt.words
+    return attempt.words if attempt else _NOT_TRIED
 
 
 def _print_gaps(verdicts: Sequence[Verdict]) -> None:

@@ -1,6 +1,6 @@
 """Finds the images that pods and pod templates need, and the kubelet's logins for each image."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -67,21 +67,83 @@ class Keyring:
         return not self.is_invalid and bool(self.logins or not self.is_partial)
 
 
-def template_of(kind: str, workload: Json) -> Json | None:
+def template_of(kind: str, workload: Json, owned: Mapping[str, Sequence[Json]]) -> Json | None:
     """Return the pod that a workload would create, named KIND/NAME, or None if it creates no more pods.
 
-    A ReplicaSet with an owner is a revision of that owner's template, or a past one.
+    A ReplicaSet with an owner is a revision of that owner's template, or a past one. Webhooks may change
+    a template's images, so the newest pod of the same template says what is pulled.
     """
-    metadata, spec = workload["metadata"], workload["spec"]
-    states = {
-        one["type"] for one in workload.get("status", {}).get("conditions", []) if one["status"] == "True"
-    }
+    metadata, status = workload["metadata"], workload.get("status", {})
+    states = {one["type"] for one in status.get("conditions", []) if one["status"] == "True"}
     is_revision = kind == "replicaset" and any(one.get("controller") for one in owners_of(workload))
     if is_revision or states & {"Complete", "Failed"} or "deletionTimestamp" in metadata:
         return None
-    template = (spec["jobTemplate"]["spec"] if kind == "cronjob" else spec)["template"]
+    if status.get("desiredNumberScheduled") == 0 and _is_observed(workload):
+        return None
+    spec = _pod_spec(kind, workload)
+    if pods := [pod for pod in _current_pods(kind, workload, owned) if _is_live(pod) and not _is_edited(pod)]:
+        newest = max(pods, key=lambda pod: pod["metadata"].get("creationTimestamp", ""))
+        spec = spec | {key: newest["spec"].get(key, []) for key in (*_KINDS, "volumes")}
     place = {"namespace": metadata["namespace"], "name": f"{kind}/{metadata['name']}"}
-    return {"metadata": place, "spec": template["spec"], "status": {}}
+    return {"metadata": place, "spec": spec, "status": {}}
+
+
+def _pod_spec(kind: str, workload: Json) -> Json:
+    holder = workload["spec"]["jobTemplate"] if kind == "cronjob" else workload
+    spec: Json = holder["spec"]["template"]["spec"]
+    return spec
+
+
+def _current_pods(kind: str, workload: Json, owned: Mapping[str, Sequence[Json]]) -> list[Json]:
+    """Return the pods that are known to come from the workload's template as it is now."""
+    metadata = workload["metadata"]
+    children = owned.get(metadata["uid"], ())
+    match kind:
+        case "cronjob" | "deployment":
+            spec = _pod_spec(kind, workload)
+            revisions = (one for one in children if one["spec"].get("template", {}).get("spec") == spec)
+            return [pod for one in revisions for pod in owned.get(one["metadata"]["uid"], ())]
+        case "job":
+            return list(children)  # Its images cannot change.
+        case "daemonset":
+            label = "pod-template-generation"
+            revision = metadata.get("annotations", {}).get("deprecated.daemonset.template.generation")
+        case "statefulset" if _is_observed(workload):
+            label, revision = "controller-revision-hash", workload.get("status", {}).get("updateRevision")
+        case _:
+            return []
+    return [pod for pod in children if revision and pod["metadata"].get("labels", {}).get(label) == revision]
+
+
+def _is_observed(workload: Json) -> bool:
+    """Return whether the status describes the current spec."""
+    return bool(
+        workload.get("status", {}).get("observedGeneration") == workload["metadata"].get("generation")
+    )
+
+
+def _is_live(pod: Json) -> bool:
+    has_ended = pod["status"].get("phase") in {"Succeeded", "Failed"}
+    return not has_ended and "deletionTimestamp" not in pod["metadata"]
+
+
+def _is_edited(pod: Json) -> bool:
+    """Return whether a client besides its creator has written to the pod's containers."""
+    return sum(any(f"f:{kind}" in fields for kind in _KINDS) for fields in _managed_fields(pod)) > 1
+
+
+def _managed_fields(pod: Json) -> list[Json]:
+    """Return, for each client, the fields of the pod's spec that it has written."""
+    return [one.get("fieldsV1", {}).get("f:spec", {}) for one in pod["metadata"].get("managedFields", [])]
+
+
+def by_owner(objects: Iterable[Json]) -> dict[str, list[Json]]:
+    """Group objects by the UIDs of their owners."""
+    owned: dict[str, list[Json]] = {}
+    for one in objects:
+        for owner in owners_of(one):
+            owned.setdefault(owner["uid"], []).append(one)
+    return owned
 
 
 def owners_of(kube_object: Json) -> list[Json]:
@@ -99,7 +161,7 @@ def needs_of(
     needs: dict[tuple[str, str, tuple[str, ...], tuple[str, ...]], Need] = {}
     for number, pod in enumerate([*pods, *templates]):
         metadata, spec, is_template = pod["metadata"], pod["spec"], number >= len(pods)
-        if pod["status"].get("phase") in {"Succeeded", "Failed"} or "deletionTimestamp" in metadata:
+        if not _is_live(pod):
             continue
         namespace, confined_to = metadata["namespace"], confining(spec)
         account = by_name.get((namespace, spec.get("serviceAccountName") or "default"), {})
@@ -123,8 +185,7 @@ def _secret_lists(pod: Json, account: Json) -> list[tuple[str, ...]]:
     client manages the field then.
     """
     own, inherited = _secret_names(pod["spec"]), _secret_names(account)
-    managed = (one.get("fieldsV1", {}).get("f:spec", {}) for one in pod["metadata"].get("managedFields", []))
-    if not inherited or (own and any("f:imagePullSecrets" in fields for fields in managed)):
+    if not inherited or (own and any("f:imagePullSecrets" in fields for fields in _managed_fields(pod))):
         return [own]
     return list(dict.fromkeys(filter(None, [own, inherited])))
 

@@ -20,6 +20,7 @@ from spegel_gossip.probes.login import NO_LOGIN, LoginIdentity
 from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.pullpath.own_login import OwnLogins
 from spegel_gossip.pullpath.testpull.direct import DirectTester
+from spegel_gossip.stores.containerd.error_chain import Cause, read_error
 
 ASK_TIMEOUT: Final = 24.0
 """Seconds for all hosts, of which each gets an equal share. The admin socket gives a request 30."""
@@ -64,14 +65,19 @@ class RegistryAsker:
         if not hosts:
             return {"obstacle": f"the mirror knows no host for {name.registry}", "failures": []}
         failures = []
+        # hosts.toml may list a URL twice, with other TLS settings. It must not get the login twice.
+        final: dict[str, HostFailure] = {}
+        seconds = ASK_TIMEOUT / len(hosts)
         for host in hosts:
             try:
-                failure = await _ask(self.direct, name, host, login, ASK_TIMEOUT / len(hosts))
+                failure = final.get(host.url) or await _ask(self.direct, name, host, login, seconds)
             except PullFailedError as exc:
                 return {"obstacle": exc.detail, "failures": []}
             if failure is None:
                 return {"obstacle": "", "failures": []}
             failures.append(failure)
+            if _may_have_got_login(failure):
+                final[host.url] = failure
         return {"obstacle": "", "failures": failures}
 
 
@@ -90,6 +96,12 @@ async def _ask(
             return {"url": host.url, "error": exc.own_words + message, "has_timed_out": False}
         return None
     return {"url": host.url, "error": "", "has_timed_out": True}
+
+
+def _may_have_got_login(failure: HostFailure) -> bool:
+    chain = read_error(failure["error"])
+    has_responded = chain.status or chain.is_at_token or chain.cause in {Cause.DENIED, Cause.NOT_FOUND}
+    return bool(has_responded or failure["has_timed_out"])
 
 
 def _secret_untrusted(text: str) -> PullLogin | None:

@@ -266,8 +266,11 @@ def test_a_template_uses_its_service_accounts_secret_unless_it_names_its_own(clu
 def test_templates_that_start_no_more_pods_and_the_mirrors_own_do_not_count(cluster, mirrors, cover):
     cluster.set(
         jobs=[owner("done", "r.io/gone:v1", status={"conditions": [{"type": "Complete", "status": "True"}]})],
-        replicasets=[owner("past", "r.io/gone:v1", owners=[{"controller": True}])],
-        daemonsets=[owner("mirror", "mirror:new")],
+        replicasets=[owner("past", "r.io/gone:v1", owners=[{"controller": True, "uid": "app"}])],
+        daemonsets=[
+            owner("mirror", "mirror:new"),
+            owner("gpu", "r.io/gpu:v1", status={"desiredNumberScheduled": 0}),
+        ],
     )
 
     assert json.loads(cover(flags=["--json"]).stdout)["images"] == []
@@ -361,3 +364,44 @@ def test_a_namespace_without_pods_is_no_all_clear(mirrors, plugin):
     result = plugin.run("cover", "-n", "shpo")
 
     assert (result.code, "there is no pod in namespace shpo" in result.stderr) == (1, True)
+
+
+def test_an_image_that_appears_between_the_readings_is_not_covered(mirrors, cover, monkeypatch):
+    mirrors.rows, earn = [row("r.io/app:v1")], mirrors._earn
+    monkeypatch.setattr(
+        mirrors, "_earn", lambda *args: mirrors.rows.append(row("r.io/late:v1")) or earn(*args)
+    )
+
+    result = cover(pod("api", "r.io/app:v1", "right"), pod("late", "r.io/late:v1", "right"))
+
+    assert (result.code, "1 of 2 pods" in result.stdout) == (1, True)
+
+
+def test_a_member_that_an_older_mirror_misses_may_be_behind_a_firewall(mirrors, cover):
+    mirrors.catalog = {"members": 2, "missing": {"n2": ""}, "truncated": False}
+    mirrors.rows = [row("r.io/app:v1", "")]
+
+    result = cover(pod("api", "r.io/app:v1"))
+
+    assert (result.code, "the peer port fails on n2" in result.stdout) == (1, True)
+
+
+@pytest.mark.parametrize("change", ["", "template", "pod"])
+@pytest.mark.parametrize("kind", ["cronjob", "daemonset", "deployment", "statefulset"])
+def test_only_a_pod_of_the_current_template_shows_its_images(cluster, mirrors, cover, kind, change):
+    image, revision = ("r.io/app:v2", "2") if change == "template" else ("auto", "1")
+    gateway = owner("gateway", image, status={"updateRevision": revision})
+    gateway["metadata"]["annotations"] = {"deprecated.daemonset.template.generation": revision}
+    cluster.set(**{f"{kind}s": [gateway]})
+    if between := {"cronjob": "jobs", "deployment": "replicasets"}.get(kind):
+        cluster.set(**{between: [owner("first", "auto", owners=[{"controller": True, "uid": "gateway"}])]})
+    mirrors.rows, live = [row("r.io/app:v1", "")], pod("live", "r.io/app:v1")
+    live["metadata"] |= {
+        "ownerReferences": [{"uid": "first" if between else "gateway"}],
+        "labels": {"pod-template-generation": "1", "controller-revision-hash": "1"},
+        "managedFields": [{"fieldsV1": {"f:spec": {"f:containers": {}}}}] * (2 if change == "pod" else 1),
+    }
+
+    images = json.loads(cover(live, flags=["--json"]).stdout)["images"]
+
+    assert [one["is_covered"] for one in images if f"{kind}/gateway" in one["templates"]] == [not change]
