@@ -184,7 +184,8 @@ def _print_remedies(rows: Sequence[ClusterImageShape]) -> None:
     groups: dict[tuple[str, str], list[ClusterImageShape]] = {}
     for row in rows:
         if row["remedy"]:
-            groups.setdefault((row["cause"], row["remedy"].replace(row["name"], "")), []).append(row)
+            general = re.sub(rf"\S+@{re.escape(row['digest'])}", "", row["remedy"]).replace(row["name"], "")
+            groups.setdefault((row["cause"], general), []).append(row)
     for group in sorted(groups.values(), key=len, reverse=True)[:MAX_LISTED]:
         names = format_names(list(dict.fromkeys(row["name"] for row in group)), shown=2)
         print_line(err=True)

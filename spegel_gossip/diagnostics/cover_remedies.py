@@ -38,8 +38,7 @@ _REMEDIES: Final = {
     CoverGap.PUBLISHING: _LIST_AGAIN,
     CoverGap.UNOFFERED: _PREFETCH,
     CoverGap.INCOMPLETE: (
-        f"{_PREFETCH}, so that a node that lacks the image pulls it; the check `layers-kept` of `doctor` "
-        "says why layers are missing"
+        f"{_PREFETCH}, so that a node that lacks the image pulls it; if no node lacks it, {{fetch}}"
     ),
     CoverGap.WITHHELD: (
         "if the image shares a layer with an image that your filters exclude, `prefetch` it on a node "
@@ -52,7 +51,7 @@ _REMEDIES: Final = {
     CoverGap.SURVEY_PENDING: _LIST_AGAIN,
     CoverGap.UNANSWERED: "run `spegel-gossip doctor --cluster` to find the nodes that do not respond",
     CoverGap.UNREACHABLE: (
-        "start the mirror on the nodes named, or open the peer port for TCP and UDP between all nodes; "
+        "start the mirror on any nodes named, or open the peer port for TCP and UDP between all nodes; "
         "`spegel-gossip doctor --cluster` has the details"
     ),
     CoverGap.PLATFORM: _PREFETCH,
@@ -83,7 +82,7 @@ _REMEDIES: Final = {
 }
 
 
-def remedy_for(gap: CoverGap, name: Reference, settings: PolicySettings) -> str:
+def remedy_for(gap: CoverGap, name: Reference, settings: PolicySettings, digest: str = "") -> str:
     if gap is CoverGap.IMPORT:
         return import_remedy([name], settings)
     remedy = _REMEDIES.get(gap, "")
@@ -94,7 +93,16 @@ def remedy_for(gap: CoverGap, name: Reference, settings: PolicySettings) -> str:
         fallback=how_to_set({"--resolve-policy": _with_policy(name, ResolvePolicy.FALLBACK, settings)}),
         tag=how_to_set({"--tag-policy": _with_tags([name], settings)}),
         image=name,
+        fetch=fetch_remedy(f"{repository_of(name)}@{digest}" if digest else str(name)),
         declare=start_command(name.registry),
+    )
+
+
+def fetch_remedy(image: str) -> str:
+    """Return what restores the layers that containerd has discarded."""
+    return (
+        f"download the layers again on one node, with `ctr -n k8s.io content fetch {image}` "
+        "(add --user NAME for a private image); pulling the image again does not restore them"
     )
 
 

@@ -13,6 +13,7 @@ from typing import Final
 import trio
 from prometheus_client import Gauge
 
+from spegel_gossip.diagnostics.cover_remedies import fetch_remedy
 from spegel_gossip.interfaces.content import ContentStore, ContentStoreError, walk_local
 from spegel_gossip.interfaces.keys import BlobKey
 from spegel_gossip.interfaces.routing import HoldersSkippedError, KeyOf, NoHolderError, Router, RoutingError
@@ -119,7 +120,4 @@ class MissingLayers:
 
 
 def _remedy(name: Reference, root: Digest) -> str:
-    return (
-        f"download the layers again on one node, with `ctr -n k8s.io content fetch {pinned(name, root)}` "
-        "(add --user NAME for a private image); pulling the image again does not restore them"
-    )
+    return fetch_remedy(str(pinned(name, root)))

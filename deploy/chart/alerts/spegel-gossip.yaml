@@ -251,10 +251,11 @@ groups:
           runbook_url: https://github.com/spegel-gossip/spegel-gossip/blob/main/docs/operations.md#copies
       - alert: SpegelGossipCoverLost
         # Only a rule of the operator gives an image one of these policies. The reasons that are left out are by design, or
-        # pass by themselves. Another mirror may take over the count, which the range bridges.
+        # pass by themselves. One node that is down gives every covered image the reason `unreachable`. Another mirror may
+        # take over the count, which the range bridges.
         expr: >-
           sum by (cluster, namespace, job, reason) (max by (cluster, namespace, job, reason, policy) (max_over_time(
-            spegel_gossip_uncovered_images{policy=~"login|fallback|cluster", reason!~"import|tag-policy|publishing|survey-pending"}[5m]
+            spegel_gossip_uncovered_images{policy=~"login|fallback|cluster", reason!~"import|tag-policy|publishing|survey-pending|unreachable"}[5m]
           ))) > 0
         for: 30m
         labels:

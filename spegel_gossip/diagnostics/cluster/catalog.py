@@ -125,6 +125,9 @@ class ClusterCatalog:
         self.unreachable: dict[str, str] = {}
         """The nodes whose peer port fails for some member, each with the evidence."""
 
+        self.are_seeds_checked = True
+        """If False, `unreachable` may lack the nodes that have never joined."""
+
     def add(self, images: Iterable[ReportedImage], *, node: str, zone: str) -> None:
         self._nodes.add(node)
         for image in images:
@@ -150,11 +153,9 @@ class ClusterCatalog:
 
     def rows(self, config: NodeConfig, *, is_partial: bool = False) -> Iterator[ClusterImageShape]:
         """Yield the rows of the `images` table. `is_partial` is whether a member's images are missing."""
-        doubt = (
-            f"{CoverGap.UNREACHABLE.reason} on {format_names(sorted(self.unreachable))}"
-            if self.unreachable
-            else ""
-        )
+        doubt = "" if self.are_seeds_checked else "the check of the seed addresses ran out of time"
+        if self.unreachable:
+            doubt = f"{CoverGap.UNREACHABLE.reason} on {format_names(sorted(self.unreachable))}"
         for (repository, digest), copies in self._images.items():
             for tag in copies.listed_tags():
                 name = f"{repository}:{tag}" if tag else f"{repository}@{digest}"
@@ -171,7 +172,7 @@ class ClusterCatalog:
                 among_reachable = gap.state
                 if doubt and gap.state.is_covered:
                     gap, reason = CoverGap.UNREACHABLE, doubt
-                wanted, remedy = config.copies_wanted(reference), remedy_for(gap, reference, config)
+                wanted, remedy = config.copies_wanted(reference), remedy_for(gap, reference, config, digest)
                 shortfall = copies.shortfall(wanted)
                 yield {
                     "name": name,

@@ -23,6 +23,9 @@ MIN_COUNT_INTERVAL: Final = 300.0
 INTERVAL_PER_MEMBER: Final = 3.0
 """Seconds between counts for each member whose list is merged, so that a large cluster costs no more."""
 
+MAX_DOUBTFUL_INTERVAL: Final = 900.0
+"""Seconds for which a count stands if it lacks a member. The alert for lost cover waits for longer."""
+
 _USUAL_GAPS: Final = {
     (CoverGap.PRIVATE.value, ResolvePolicy.PUBLIC.value): 0,
     (CoverGap.NO_LOGIN.value, ResolvePolicy.LOGIN.value): 0,
@@ -55,4 +58,6 @@ class CoverCount:
             causes = {row["name"]: row["cause"] for row in catalog["images"]}
             gaps = ((cause, self._policy_of(Reference.parse(name)).value) for name, cause in causes.items())
             self._counts = _USUAL_GAPS | Counter(gaps)
-            await trio.sleep(max(MIN_COUNT_INTERVAL, catalog["members"] * INTERVAL_PER_MEMBER))
+            interval = max(MIN_COUNT_INTERVAL, catalog["members"] * INTERVAL_PER_MEMBER)
+            is_doubtful = catalog["missing"] or catalog["unreachable"]
+            await trio.sleep(min(interval, MAX_DOUBTFUL_INTERVAL) if is_doubtful else interval)

@@ -210,7 +210,10 @@ class CatalogShape(TypedDict):
     """For each member that is not counted, the reason."""
 
     unreachable: dict[str, str]
-    """The nodes whose peer port fails, with the evidence. While there are any, no image is `covered`."""
+    """The nodes whose peer port fails, with the evidence. While there are any, no image is `covered`.
+    Nor is any if the check of the seed addresses times out. A static seed list may be outdated, so with one,
+    dead members count only if they are at least half of the cluster.
+    """
 
     truncated: bool
     partial: bool

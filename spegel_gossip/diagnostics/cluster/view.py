@@ -286,7 +286,9 @@ class ClusterView:
             catalog.unreachable |= {name: silent.failed[name] for name in silent.unreachable}
 
         async def find_cut_off() -> None:
-            catalog.unreachable |= self._cut_off(await self._check_seeds(deadline))
+            seed_check = await self._check_seeds(deadline)
+            catalog.unreachable |= self._cut_off(seed_check)
+            catalog.are_seeds_checked = seed_check.is_complete
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(ask_pullers)
@@ -327,7 +329,7 @@ class ClusterView:
             if detail.member.state is MemberState.DEAD and not self._is_removed(detail.member)
         }
         lost = dead | dict(seed_check.absent)
-        if len(lost) >= len(self._live()):
+        if len(lost) >= len(self._live()) or not seed_check.is_complete:
             return lost
         return seed_check.absent if seed_check.lists_all_nodes else {}
 

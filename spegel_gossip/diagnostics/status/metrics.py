@@ -71,7 +71,8 @@ class FindingsCollector(Collector):
             "spegel_gossip_uncovered_images",
             "Images in use in the cluster that are not known to have outage cover, by their `cause` in "
             "`images --json` and their resolve policy. Only the first node in order of name exports this "
-            "metric. It counts every five minutes, or less often in a cluster of over 100 nodes.",
+            "metric. It counts every five minutes, or less often in a cluster of over 100 nodes. "
+            "A count that lacks a member is repeated after at most 15 minutes.",
             labels=["reason", "policy"],
         )
         for labels, count in self._uncovered().items():

@@ -258,6 +258,7 @@ async def test_images_with_one_gap_share_a_remedy_whose_command_names_the_first(
 
     assert err.count("prefetch") == 1
     assert f"`spegel-gossip prefetch {held_image(1).name}`" in err
+    assert f"@{held_image(1).digest}`" in err.partition("content fetch")[2]
 
 
 async def test_a_member_behind_a_firewall_makes_cover_unknown(cluster, cli):
@@ -295,6 +296,17 @@ async def test_a_dead_member_may_be_behind_a_firewall(cluster, live, is_listed, 
 
     assert list(catalog["unreachable"]) == unreachable
     assert [row["cover"] for row in catalog["images"]] == ["unknown" if unreachable else "covered"]
+
+
+async def test_seeds_that_cannot_be_looked_up_make_cover_unknown(cluster, monkeypatch):
+    cluster.members[0].images = encode([held_image(1)])
+    view = cluster.view(seed_dns="peers.example")
+    monkeypatch.setattr("spegel_gossip.diagnostics.cluster.view.DISCOVERY_TIMEOUT", 0)
+    monkeypatch.setattr(view, "_find_seeds", trio.sleep_forever)
+
+    (row,) = (await view.images({}))["images"]
+
+    assert (row["cover"], row["reachable_cover"]) == ("unknown", "covered")
 
 
 @pytest.mark.parametrize("down", [(), ("other.example",), ("registry.example",)])

@@ -69,3 +69,14 @@ async def test_a_node_that_is_no_longer_the_first_stops_counting(cluster):
     first = await cluster.add("n0")
 
     assert (await scrape_for(cluster, 2 * MIN_COUNT_INTERVAL), first.requests) == ({}, 0)
+
+
+async def test_a_count_that_lacks_a_member_is_repeated_before_the_alert_fires(cluster, monkeypatch):
+    monkeypatch.setattr("spegel_gossip.diagnostics.cluster.cover_count.INTERVAL_PER_MEMBER", 3600)
+    cluster.members[0].images = encode([held_image(1, is_complete=False)])
+    other = await cluster.add("n2", images=b"garbled")
+    assert any((await scrape_for(cluster, FIRST_COUNT_DELAY + 30)).values())
+
+    other.images = encode([held_image(1)])
+
+    assert not any((await scrape_for(cluster, 20 * 60)).values())
