@@ -149,6 +149,8 @@ def _requests(attempt):
     if plain["blobs"]:  # The first failure cancels the other downloads, whose requests may not arrive.
         per_blob = Counter(one.path for one in attempt.plain.requests if one.has_failed)
         plain["blobs"] = max(plain["blobs"], max(per_blob.values()) * _downloads_at_once(attempt))
+    if attempt.may_be_repeated and attempt.mirrored.image:  # The same caches miss the name again.
+        plain["name"] += len(attempt.story.caches)
     has_tests = any(one.is_test for one in attempt.mirrored.requests)
     counts = [sum(one.values()) for one in (plain, mirrored)]
     # A pull that succeeds, as beside a cache that misses, pays for nothing twice.

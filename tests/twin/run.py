@@ -105,6 +105,8 @@ def _attempt(stage, step, retry, repository=REPOSITORY):
         for node in nodes * step.has_neighbour:
             pool.submit(_race, [node], f"{stage.name}/{REPOSITORY}:{TAG}", LOGINS["right"])
         ends = _race(nodes, f"{stage.name}/{repository}{reference}", LOGINS[step.login])
+    if stage.setup.checks_logins and step.login == "none" and ends[twins.mirrored].image:
+        stage.wait_for_silence()  # The mirror's repetition of the pull belongs to this attempt.
     results = []
     for node, result in ends.items():
         own = tuple(replace(one) for one in requests[first:] if one.node == node.name)

@@ -184,6 +184,9 @@ class Stage:
 
         with suppress(TimeoutError):
             wait_until(has_probed, what="a probe", timeout=3 if self.setup.proxy == "required" else 15)
+        self.wait_for_silence()
+
+    def wait_for_silence(self):
         count = -1
         while count != (count := len(self.registry.requests)):
             is_slow = "slow to miss" in self.story.caches.values()
