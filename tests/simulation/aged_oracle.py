@@ -25,6 +25,7 @@ LIMITS = {
     "routing.lookup.facts.MAX_DURABLE_FACTS": 4,
     "routing.lookup.holdings.RECENT_RECORDS": ENTRIES,
     "ledger.attempts.MAX_UNFINISHED_PULLS": 6,
+    "transfer.cpu_history.MAX_INTERVALS": ENTRIES,
     "diagnostics.cluster.speed.MAX_TIMED_PULLS": 4,
     "diagnostics.cluster.early_pulls.NEW_NODE_AGE": 10,
     "routing.directory.shard.GONE_HOLDER_INTERVAL": 20,
