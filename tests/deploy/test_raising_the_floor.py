@@ -40,6 +40,7 @@ def upgrade(helm, tmp_path, monkeypatch):
     monkeypatch.setattr(Cluster, "kubectl", lambda *_, **__: "{}")
     monkeypatch.setattr(main, "lay_out", lambda *_: "tag")
     monkeypatch.setattr(main, "deliver", lambda *_, **__: set())
+    monkeypatch.setattr(main, "try_new_port", lambda *_, **__: None)
     monkeypatch.setattr(main, "roll_out", roll_out)
 
     def run(threshold, installed, *options, collects_from=85, **facts):
