@@ -3,7 +3,7 @@
 # Builds Spegel into .tools/, for the benchmarks, unless it exists.
 # Takes a few minutes. Needs Go 1.27 and the Go module proxy.
 . scripts/lib/go.sh
-version=0.8.1
+version=0.8.3
 target="$root/.tools/spegel-$version"
 
 if missing "$target/spegel"; then
