@@ -19,7 +19,7 @@ COLLECTING = 14
 
 
 def test_a_collection_opens_a_private_image_in_use_to_all_pods_with_and_without_the_mirror(cluster):
-    """This is the kubelet's own fault, and docs/security.md names it. Remove that once this test fails."""
+    """This is the kubelet's own fault. Remove it from docs/private-images.md once this test fails."""
     group, pods = Group(cluster, kubelet_flags=["eviction-hard=imagefs.available<5%"]), Pods(cluster)
     nodes = [one.node for one in group.nodes]
     with pull_secrets(cluster), running(cluster, group):
