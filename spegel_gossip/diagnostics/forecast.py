@@ -18,7 +18,6 @@ from spegel_gossip.admission.names import Action, Origin, RegistryState
 from spegel_gossip.diagnostics.cluster.inventory import IMAGES_PER_TURN
 from spegel_gossip.diagnostics.cover import CoverGap, Forecast, HeldImage
 from spegel_gossip.endpoint.guests import Guests
-from spegel_gossip.endpoint.reasons import DeclineReason
 from spegel_gossip.endpoint.resolve.choice import Chooser
 from spegel_gossip.endpoint.resolve.decision import (
     Situation,
@@ -30,6 +29,7 @@ from spegel_gossip.endpoint.resolve.outages.access import Access
 from spegel_gossip.endpoint.resolve.outages.contacts import ContactHistory
 from spegel_gossip.endpoint.resolve.prediction import Predictor
 from spegel_gossip.endpoint.resolve.resolver import Resolver
+from spegel_gossip.interfaces.declines import DeclineReason
 from spegel_gossip.interfaces.facts import Fact, FactKey
 from spegel_gossip.interfaces.keys import Key
 from spegel_gossip.interfaces.routing import Facts, NoHolderError, Router

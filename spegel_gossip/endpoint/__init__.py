@@ -22,14 +22,13 @@ manifests           loads manifests
 manifest_downloads  decides whether the registry or a peer sends a manifest
 docker_hub          decides whether Docker Hub would send that manifest
 blobs               serves blobs
-reasons             lists every reason for declining a request
 decline             declines a request so that a failed pull reports the registry's error
 responses           the response types, and the HTTP status of each exception
 
 Beside that path:
 
 service             the interface that `mirror` and `standalone` offer to the application
-rules               the endpoint's settings and image filters
+rules               the image filters
 pause               which requests a paused mirror still serves
 standalone          takes the mirror's place for `serve`, which has no cluster
 tag_lists           lists tags for `serve`

@@ -1,15 +1,13 @@
 """Loads manifests by digest. Each is verified before it is served or cached, because a client acts on it."""
 
 from collections import OrderedDict
-from collections.abc import Mapping
 from contextlib import aclosing, suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 import structlog
 
 from spegel_gossip.endpoint import metrics
 from spegel_gossip.endpoint.repository_view import EVERYTHING, RepositoryView
-from spegel_gossip.endpoint.responses import NotAManifestError, ResponseOutcome
 from spegel_gossip.interfaces.content import (
     BlobReader,
     ContentStore,
@@ -17,7 +15,9 @@ from spegel_gossip.interfaces.content import (
     is_committed,
     read_whole,
 )
+from spegel_gossip.interfaces.declines import NotAManifestError
 from spegel_gossip.interfaces.keys import BlobKey
+from spegel_gossip.interfaces.manifests import VerifiedManifest
 from spegel_gossip.interfaces.routing import HoldersSkippedError, NoHolderError
 from spegel_gossip.interfaces.transfer import BlobFetcher, BlobStream
 from spegel_gossip.oci.digest import Digest
@@ -33,22 +33,6 @@ MAX_CACHED_MANIFEST_BYTES = 256 * 1024
 """The size of the largest manifest to cache, so that one image cannot evict all others."""
 
 _SNIFFED_BYTES = 64
-
-
-@dataclass(frozen=True, slots=True)
-class VerifiedManifest:
-    """A manifest whose content matches its digest."""
-
-    digest: Digest
-    content: bytes
-    media_type: str
-    children: Mapping[Digest, int]
-    """Maps each digest that the manifest references to its size in bytes, in download order."""
-
-    outcome: ResponseOutcome
-    """Whether the manifest came from the local store or from a peer."""
-
-    is_index: bool = False
 
 
 async def may_be_manifest(blob: BlobReader | BlobStream) -> bool:
@@ -96,7 +80,7 @@ class ManifestLru:
 
 
 class Manifests:
-    """Loads the manifests of one repository by digest."""
+    """The `ManifestSource` that tries the cache, the local store, and then peers."""
 
     def __init__(
         self,
@@ -112,32 +96,22 @@ class Manifests:
         self._cache = cache or ManifestLru()
 
     async def get(self, digest: Digest, *, may_lease: bool) -> VerifiedManifest:
-        """Return a manifest from the cache, the local store or a peer.
-
-        Pass `may_lease=True` if the client will fetch the manifest from the upstream registry after a miss.
-        Other nodes can then wait for that copy instead of fetching their own.
-
-        Raises:
-            RoutingError: no node can serve the digest.
-            NotAManifestError: the content is not a manifest.
-        """
         key = self._view.key_of(digest)
         if (cached := self._cache.get(key)) is not None:
             metrics.MANIFEST_CACHE_HITS.inc()
             # A manifest from a peer may have been stored locally since.
-            return replace(cached, outcome=ResponseOutcome.LOCAL) if digest in self._store.blobs() else cached
-        outcome = ResponseOutcome.LOCAL
+            return replace(cached, is_local=True) if digest in self._store.blobs() else cached
         content = await self._read_local(digest) if self._view.may_read_stored(digest) else None
+        is_local = content is not None
         if content is None:
             content = await self._fetcher.fetch_manifest(key, may_lease=may_lease)
-            outcome = ResponseOutcome.PEER
         try:
             parsed = parse_manifest_untrusted(content)
         except InvalidManifestError as exc:
             raise NotAManifestError(digest) from exc
         children = {child.digest: child.size for child in parsed.children}
         manifest = VerifiedManifest(
-            digest, content, parsed.media_type, children, outcome, bool(parsed.manifests)
+            digest, content, parsed.media_type, children, is_local, bool(parsed.manifests)
         )
         self._cache.put(key, manifest)
         return manifest
@@ -146,13 +120,7 @@ class Manifests:
         return digest in self._store.blobs()
 
     async def is_manifest(self, digest: Digest) -> bool:
-        """Return whether a blob on this node or on a peer is a manifest, judging by its content.
-
-        A peer's first bytes usually tell. No pull's deadline covers this read, so it must stay small.
-
-        Raises:
-            RoutingError: a node may have the blob, but none responds.
-        """
+        """A peer's first bytes usually tell. No pull's deadline covers this read, so it must stay small."""
         key = self._view.key_of(digest)
         try:
             if not (self.is_local(digest) or self._cache.get(key)):

@@ -17,16 +17,13 @@ import trio
 
 from spegel_gossip.endpoint.blobs import Blobs
 from spegel_gossip.endpoint.clients import Client
-from spegel_gossip.endpoint.manifests import Manifests, VerifiedManifest
-from spegel_gossip.endpoint.reasons import DeclineReason
+from spegel_gossip.endpoint.manifests import Manifests
+from spegel_gossip.endpoint.resolve.config import RegistryConfig
 from spegel_gossip.endpoint.resolve.decision import effective_policy
 from spegel_gossip.endpoint.resolve.resolver import Resolver
-from spegel_gossip.endpoint.responses import (
-    DeferredToRegistryError,
-    ForeignManifestError,
-    MissingPlatformError,
-)
-from spegel_gossip.endpoint.rules import RegistryConfig
+from spegel_gossip.endpoint.responses import MissingPlatformError
+from spegel_gossip.interfaces.declines import DeclineReason, DeferredToRegistryError, ForeignManifestError
+from spegel_gossip.interfaces.manifests import VerifiedManifest
 from spegel_gossip.interfaces.routing import RoutingError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import IndexEntry, Manifest, Platform, parse_manifest_untrusted

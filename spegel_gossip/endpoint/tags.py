@@ -9,11 +9,13 @@ and `serve` has no cluster.
 """
 
 from spegel_gossip.endpoint import metrics
-from spegel_gossip.endpoint.manifests import Manifests, VerifiedManifest
-from spegel_gossip.endpoint.reasons import DeclineReason
+from spegel_gossip.endpoint.manifests import Manifests
 from spegel_gossip.endpoint.resolve.candidates import Candidate, choose
+from spegel_gossip.endpoint.resolve.metrics import TAGS_REFUSED
 from spegel_gossip.endpoint.responses import TagPolicyError
 from spegel_gossip.interfaces.content import ContentStore, ContentStoreError
+from spegel_gossip.interfaces.declines import DeclineReason
+from spegel_gossip.interfaces.manifests import VerifiedManifest
 from spegel_gossip.interfaces.routing import RoutingError, TagRouter
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.oci.tag_policy import TagPolicy
@@ -33,7 +35,7 @@ class Tags:
         try:
             candidates = await self.acceptable(name, policy, now)
         except TagPolicyError:
-            metrics.TAGS_REFUSED.labels(policy.kind).inc()
+            TAGS_REFUSED.labels(policy.kind).inc()
             raise
         failures: list[RoutingError] = []
         for candidate in candidates:

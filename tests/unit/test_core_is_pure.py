@@ -24,7 +24,7 @@ CORE = [
     "util/findings.py",
 ]
 CORE += [
-    "endpoint/reasons.py",
+    "interfaces/declines.py",
     "endpoint/resolve/outages/evidence.py",
     "probes/results.py",
     "endpoint/resolve/decision.py",

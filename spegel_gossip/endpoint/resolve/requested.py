@@ -10,10 +10,9 @@ from typing import Final
 
 import trio
 
-from spegel_gossip.endpoint.reasons import DeclineReason
+from spegel_gossip.endpoint.resolve.config import RegistryConfig
 from spegel_gossip.endpoint.resolve.decision import effective_policy
-from spegel_gossip.endpoint.responses import DeferredToRegistryError
-from spegel_gossip.endpoint.rules import RegistryConfig
+from spegel_gossip.interfaces.declines import DeclineReason, DeferredToRegistryError
 from spegel_gossip.ledger.attempts import Attempts, Cover, PullAttempt
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter

@@ -9,9 +9,9 @@ from typing import Final
 
 import trio
 
-from spegel_gossip.endpoint.manifests import Manifests
-from spegel_gossip.endpoint.responses import ForeignManifestError
+from spegel_gossip.interfaces.declines import ForeignManifestError
 from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
+from spegel_gossip.interfaces.manifests import ManifestSource
 from spegel_gossip.interfaces.routing import Facts
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference, pinned
@@ -68,7 +68,7 @@ class ManifestScope:
             await trio.sleep(delay)
         return await self.allows(name, digest)
 
-    async def guard_blob(self, name: Reference, digest: Digest, manifests: Manifests) -> None:
+    async def guard_blob(self, name: Reference, digest: Digest, manifests: ManifestSource) -> None:
         """Apply the restriction to a `/blobs/` request, because manifests are stored as blobs too.
 
         Raises:
@@ -79,7 +79,7 @@ class ManifestScope:
         if is_manifest and not await self.allows(name, digest):
             raise ForeignManifestError(name)
 
-    async def _is_manifest(self, digest: Digest, manifests: Manifests) -> bool:
+    async def _is_manifest(self, digest: Digest, manifests: ManifestSource) -> bool:
         if not manifests.is_local(digest):
             with trio.move_on_after(BLOB_LOOKUP_TIMEOUT):
                 return await self._is_published(digest)

@@ -17,14 +17,14 @@ from typing import Final
 import trio
 
 from spegel_gossip.admission.names import covers_outages, has_last_word
-from spegel_gossip.endpoint import metrics
+from spegel_gossip.endpoint.resolve import metrics
 from spegel_gossip.endpoint.resolve.catalog import Catalog
+from spegel_gossip.endpoint.resolve.config import RegistryConfig
 from spegel_gossip.endpoint.resolve.decision import effective_policy
 from spegel_gossip.endpoint.resolve.outages.evidence import TEST_INTERVAL
 from spegel_gossip.endpoint.resolve.outages.shared_probes import SHARE_WITHIN
 from spegel_gossip.endpoint.resolve.outages.witnesses import host_id
 from spegel_gossip.endpoint.resolve.upstreams import STUCK_WAIT, Upstreams
-from spegel_gossip.endpoint.rules import RegistryConfig
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.filters import ContentFilter

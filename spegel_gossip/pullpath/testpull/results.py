@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 
 import structlog
 
-from spegel_gossip.endpoint import metrics
+from spegel_gossip.endpoint.resolve import metrics
 from spegel_gossip.interfaces.pulling import PullLogin
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint

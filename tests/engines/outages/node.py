@@ -9,7 +9,7 @@ import trio
 
 from engines.outages.registry import HOST, MARKS, STATUSES
 from fakes.lone_resolver import LAYER, ROOT, LoneResolver
-from spegel_gossip.endpoint.rules import RegistryConfig
+from spegel_gossip.endpoint.resolve.config import RegistryConfig
 from spegel_gossip.interfaces.content import BlobAdded
 from spegel_gossip.interfaces.pulling import PullFailedError, PullLogin, PullProblem
 from spegel_gossip.oci.endpoint import RegistryEndpoint

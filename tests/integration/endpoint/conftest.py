@@ -11,7 +11,7 @@ from spegel_gossip.endpoint.content import ContentFinder
 from spegel_gossip.endpoint.decline import Decliner
 from spegel_gossip.endpoint.hooks import PullPreparation
 from spegel_gossip.endpoint.mirror import Mirror
-from spegel_gossip.endpoint.rules import RegistryConfig
+from spegel_gossip.endpoint.resolve.config import RegistryConfig
 from spegel_gossip.endpoint.server import RegistryServer
 from spegel_gossip.endpoint.service import RegistryService
 from spegel_gossip.interfaces.routing import Repositories

@@ -8,7 +8,7 @@ import pytest
 from fakes.http_client import HttpClient
 from fakes.memory_peers import MemoryFetcher, MemoryRouter
 from fakes.memory_store import MemoryReader, MemoryStore
-from spegel_gossip.endpoint.rules import RegistryConfig
+from spegel_gossip.endpoint.resolve.config import RegistryConfig
 from spegel_gossip.errors import Explanation
 from spegel_gossip.interfaces.content import Availability
 from spegel_gossip.oci import media_type as types

@@ -8,9 +8,8 @@ import trio
 
 from fakes.lone_resolver import LAYER, ROOT, LoneResolver
 from spegel_gossip.endpoint.guests import PROBE_INTERVAL, PUBLIC_INTERVAL, Guests
-from spegel_gossip.endpoint.reasons import DeclineReason
-from spegel_gossip.endpoint.responses import DeferredToRegistryError
-from spegel_gossip.endpoint.rules import RegistryConfig
+from spegel_gossip.endpoint.resolve.config import RegistryConfig
+from spegel_gossip.interfaces.declines import DeclineReason, DeferredToRegistryError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference, pinned

@@ -1,14 +1,7 @@
 import pytest
 
-from spegel_gossip.endpoint.reasons import DeclineReason
-from spegel_gossip.endpoint.responses import (
-    ERROR_RESPONSES,
-    DeferredToRegistryError,
-    Kind,
-    RegistryDownError,
-    TagPolicyError,
-    error_response,
-)
+from spegel_gossip.endpoint.responses import ERROR_RESPONSES, Kind, TagPolicyError, error_response
+from spegel_gossip.interfaces.declines import DeclineReason, DeferredToRegistryError, RegistryDownError
 from spegel_gossip.oci.reference import TagName
 
 WITH_OWN_REASON = {

@@ -9,7 +9,7 @@ from typing import Final
 import structlog
 import trio
 
-from spegel_gossip.endpoint import metrics
+from spegel_gossip.endpoint.resolve import metrics
 from spegel_gossip.endpoint.resolve.outages.access import Access
 from spegel_gossip.endpoint.resolve.outages.contacts import ContactHistory
 from spegel_gossip.endpoint.resolve.outages.evidence import HOST, MAX_PLACES, Evidence, FailureRun, Place

@@ -8,7 +8,7 @@ from integration.endpoint.resolve.mirrors import HOUR, MirrorUnderTest
 from integration.net.wire.endpoints import make_keyring
 from integration.routing.lookup.nodes import Nodes
 from spegel_gossip.endpoint.resolve import upstreams
-from spegel_gossip.endpoint.rules import RegistryConfig
+from spegel_gossip.endpoint.resolve.config import RegistryConfig
 from spegel_gossip.oci.resolve_policy import ResolvePolicies
 
 FALLBACK = ResolvePolicies.parse([".=fallback"])

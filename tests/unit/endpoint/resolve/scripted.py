@@ -5,8 +5,8 @@ from dataclasses import replace
 import trio
 
 from fakes.lone_resolver import ROOT, LoneResolver
+from spegel_gossip.endpoint.resolve.config import RegistryConfig
 from spegel_gossip.endpoint.resolve.outages.survey_queue import SurveyRequest
-from spegel_gossip.endpoint.rules import RegistryConfig
 from spegel_gossip.ledger.attempts import RETRY_AFTER
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference, pinned

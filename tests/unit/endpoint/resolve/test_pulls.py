@@ -9,12 +9,16 @@ import trio
 from fakes.lone_resolver import LAYER, ROOT, STARTED_AT
 from fakes.memory_peers import MemoryRouter
 from spegel_gossip.admission.names import Action
-from spegel_gossip.endpoint.reasons import DeclineReason
 from spegel_gossip.endpoint.resolve import grants
 from spegel_gossip.endpoint.resolve.candidates import Candidate
 from spegel_gossip.endpoint.resolve.upstreams import BRIEF_WAIT, NEAR, RATE_WINDOW, STUCK_WAIT
-from spegel_gossip.endpoint.responses import DeferredToRegistryError, ForeignManifestError, RegistryDownError
 from spegel_gossip.interfaces.content import BlobAdded
+from spegel_gossip.interfaces.declines import (
+    DeclineReason,
+    DeferredToRegistryError,
+    ForeignManifestError,
+    RegistryDownError,
+)
 from spegel_gossip.interfaces.pulling import PullLogin
 from spegel_gossip.oci.reference import pinned
 from spegel_gossip.probes.login import NO_LOGIN, LoginIdentity

@@ -7,12 +7,12 @@ import trio
 
 from fakes.forecasts import cover_gap
 from fakes.lone_resolver import LAYER, ROOT
-from spegel_gossip.endpoint.reasons import DeclineReason
+from spegel_gossip.endpoint.resolve.config import RegistryConfig
 from spegel_gossip.endpoint.resolve.outages.evidence import TEST_INTERVAL
 from spegel_gossip.endpoint.resolve.outages.witnesses import WITNESS_TIMEOUT, host_id
 from spegel_gossip.endpoint.resolve.upstreams import STUCK_WAIT
 from spegel_gossip.endpoint.resolve.witness import Witness
-from spegel_gossip.endpoint.rules import RegistryConfig
+from spegel_gossip.interfaces.declines import DeclineReason
 from spegel_gossip.interfaces.pulling import PullLogin
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.reference import pinned

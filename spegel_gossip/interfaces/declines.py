@@ -1,9 +1,14 @@
 """Every reason for which the mirror leaves a request to the registry, grouped by where it is checked.
 
-Responses, the log and `explain` take their words from here. `decline.py` words the response for containerd.
+Responses, the log and `explain` take their words from here. `endpoint/decline.py` words the response for
+containerd. The modules that the comments name are in `endpoint/`, unless a path says otherwise.
 """
 
 from enum import Enum
+
+from spegel_gossip.errors import SpegelGossipError
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.reference import Reference
 
 
 class DeclineReason(Enum):
@@ -103,3 +108,31 @@ class DeclineReason(Enum):
 
     def words(self, detail: str = "") -> str:
         return f"{self.value} ({detail})" if detail else self.value
+
+
+class DeferredToRegistryError(SpegelGossipError):
+    """The mirror declines a request, so that the client falls back to the upstream registry."""
+
+    def __init__(self, reason: DeclineReason, detail: str = "") -> None:
+        self.reason = reason
+        super().__init__(reason.words(detail))
+
+
+class RegistryDownError(SpegelGossipError):
+    """A probe of the registry failed. containerd shows this error if its own attempt fails too."""
+
+    def __init__(self, reason: DeclineReason, message: str) -> None:
+        self.reason = reason
+        super().__init__(message)
+
+
+class ForeignManifestError(SpegelGossipError):
+    def __init__(self, name: Reference) -> None:
+        super().__init__(f"no node holds the manifest {name}")
+
+
+class NotAManifestError(SpegelGossipError):
+    """The digest exists, but its content is not a manifest."""
+
+    def __init__(self, digest: Digest) -> None:
+        super().__init__(f"{digest} is not a manifest")
