@@ -20,7 +20,6 @@ import trio
 from spegel_gossip.cli.main import main
 from spegel_gossip.endpoint import decline, manifest_downloads, pause
 from spegel_gossip.endpoint.manifests import Manifests
-from spegel_gossip.endpoint.resolve import grants
 from spegel_gossip.interfaces.content import BlobAdded, BlobRemoved, ImageRemoved
 from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
 from spegel_gossip.interfaces.spares import Image
@@ -37,6 +36,7 @@ from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import parse_manifest_untrusted
 from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.oci.request import BlobRequest, ManifestRequest
+from spegel_gossip.resolving import grants
 from spegel_gossip.routing.directory import shard
 from spegel_gossip.routing.directory.messages import Advertise, Record
 from spegel_gossip.routing.lookup.facts import MAX_DURABLE_FACTS

@@ -33,7 +33,7 @@ from lab.containerd import NEWEST
 from lab.node import Node
 from lab.sites import own_bridge, site_link
 from lab.tokens import LOGIN
-from spegel_gossip.endpoint.resolve.upstreams import CHECK_INTERVAL
+from spegel_gossip.resolving.upstreams import CHECK_INTERVAL
 
 LAYERS = (3_600_000, 500_000, 600, 900, 400, 1_200, 1_400, 12_000_000, 250_000, 3_000, 130_000, 2_000)
 TINY_LAYERS = (600, 900, 1_200, 2_000)

@@ -10,9 +10,9 @@ from spegel_gossip.diagnostics.cluster.inventory import ImageInventory
 from spegel_gossip.diagnostics.cluster.reports import ReportedImage
 from spegel_gossip.diagnostics.cover import CoverGap, CoverState, outage_findings
 from spegel_gossip.diagnostics.cover_remedies import PolicySettings, import_remedy, remedy_for
-from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.oci.resolve_policy import ResolvePolicy
+from spegel_gossip.resolving.resolver import Resolver
 from spegel_gossip.util.findings import RECHECK_TIMEOUT, Check, Finding, Level, format_count, format_names
 
 MAX_COVER_AGE: Final = 60.0

@@ -18,17 +18,6 @@ from spegel_gossip.admission.names import Action, Origin, RegistryState
 from spegel_gossip.diagnostics.cluster.inventory import IMAGES_PER_TURN
 from spegel_gossip.diagnostics.cover import CoverGap, Forecast, HeldImage
 from spegel_gossip.endpoint.guests import Guests
-from spegel_gossip.endpoint.resolve.choice import Chooser
-from spegel_gossip.endpoint.resolve.decision import (
-    Situation,
-    registry_state,
-)
-from spegel_gossip.endpoint.resolve.entitlements import Entitlements
-from spegel_gossip.endpoint.resolve.grants import Grants
-from spegel_gossip.endpoint.resolve.outages.access import Access
-from spegel_gossip.endpoint.resolve.outages.contacts import ContactHistory
-from spegel_gossip.endpoint.resolve.prediction import Predictor
-from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.interfaces.declines import DeclineReason
 from spegel_gossip.interfaces.facts import Fact, FactKey
 from spegel_gossip.interfaces.keys import Key
@@ -37,6 +26,17 @@ from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.oci.resolve_policy import ResolvePolicy
 from spegel_gossip.probes.results import Contact, ProbeOutcome, ProbeResult
+from spegel_gossip.resolving.choice import Chooser
+from spegel_gossip.resolving.decision import (
+    Situation,
+    registry_state,
+)
+from spegel_gossip.resolving.entitlements import Entitlements
+from spegel_gossip.resolving.grants import Grants
+from spegel_gossip.resolving.outages.access import Access
+from spegel_gossip.resolving.outages.contacts import ContactHistory
+from spegel_gossip.resolving.prediction import Predictor
+from spegel_gossip.resolving.resolver import Resolver
 
 FORECAST_TIMEOUT: Final = 1.0
 """Seconds that `CoverForecaster.forecast` may spend on images that have changed. The next call goes on."""

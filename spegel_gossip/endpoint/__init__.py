@@ -15,8 +15,7 @@ hooks               the other parts of the node that the mirror consults first
 clients             tells which clients can fall back to the registry
 content             finds the content: the filters, then the local store, then peers
 repository_view     limits a request to the blobs of its repository
-resolve             resolves image names for container runtimes
-sticky              resolves them for podman, CRI-O and skopeo
+sticky              resolves image names for podman, CRI-O and skopeo; `resolving/` does so for runtimes
 tags                resolves tags for other programs
 manifests           loads manifests
 manifest_downloads  decides whether the registry or a peer sends a manifest

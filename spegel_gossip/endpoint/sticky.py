@@ -18,9 +18,6 @@ import trio
 from spegel_gossip.endpoint.blobs import Blobs
 from spegel_gossip.endpoint.clients import Client
 from spegel_gossip.endpoint.manifests import Manifests
-from spegel_gossip.endpoint.resolve.config import RegistryConfig
-from spegel_gossip.endpoint.resolve.decision import effective_policy
-from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.endpoint.responses import MissingPlatformError
 from spegel_gossip.interfaces.declines import DeclineReason, DeferredToRegistryError, ForeignManifestError
 from spegel_gossip.interfaces.manifests import VerifiedManifest
@@ -33,6 +30,9 @@ from spegel_gossip.oci.resolve_policy import ResolvePolicy
 from spegel_gossip.oci.walk import walk
 from spegel_gossip.oci.wholeness import MAX_MANIFESTS_VISITED
 from spegel_gossip.probes.results import ProbeOutcome
+from spegel_gossip.resolving.config import RegistryConfig
+from spegel_gossip.resolving.decision import effective_policy
+from spegel_gossip.resolving.resolver import Resolver
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.concurrency import map_concurrently
 

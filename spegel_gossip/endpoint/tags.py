@@ -3,15 +3,13 @@
 A tag resolves to the digest that the upstream registry most recently returned to any node. An image that is
 pulled through the mirror inherits the time of that response, so copying an image never makes it look newer.
 
-`resolve/choice.py` answers another question. A runtime needs an image for this node's platform, and must know
-whether it was pulled or imported, which only the cluster's facts tell. These clients take any complete image,
-and `serve` has no cluster.
+`resolving/choice.py` answers another question. A runtime needs an image for this node's platform, and must
+know whether it was pulled or imported, which only the cluster's facts tell. These clients take any complete
+image, and `serve` has no cluster.
 """
 
 from spegel_gossip.endpoint import metrics
 from spegel_gossip.endpoint.manifests import Manifests
-from spegel_gossip.endpoint.resolve.candidates import Candidate, choose
-from spegel_gossip.endpoint.resolve.metrics import TAGS_REFUSED
 from spegel_gossip.endpoint.responses import TagPolicyError
 from spegel_gossip.interfaces.content import ContentStore, ContentStoreError
 from spegel_gossip.interfaces.declines import DeclineReason
@@ -19,6 +17,8 @@ from spegel_gossip.interfaces.manifests import VerifiedManifest
 from spegel_gossip.interfaces.routing import RoutingError, TagRouter
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.oci.tag_policy import TagPolicy
+from spegel_gossip.resolving.candidates import Candidate, choose
+from spegel_gossip.resolving.metrics import TAGS_REFUSED
 
 
 class Tags:

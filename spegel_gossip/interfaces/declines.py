@@ -34,7 +34,7 @@ class DeclineReason(Enum):
     FILTERED = "a filter excludes the image"
     """This also covers a stored blob that only excluded images have."""
 
-    # -- a name that must be resolved: `resolve/choice.py` and `resolve/decision.py`
+    # -- a name that must be resolved: `resolving/choice.py` and `resolving/decision.py`
     ONLY_THE_REGISTRY = "--resolve-policy allows only the registry to resolve this image"
     """The policy is `registry`, so not even an outage counts."""
 
@@ -68,7 +68,7 @@ class DeclineReason(Enum):
     NO_MANIFEST = "no node could supply the manifest"
     """The cluster would have resolved the name, but its holders are gone or do not respond."""
 
-    # -- a download by digest: `manifests.py`, `blobs.py`, `resolve/scope.py` and `manifest_downloads.py`
+    # -- a download by digest: `manifests.py`, `blobs.py`, `resolving/scope.py` and `manifest_downloads.py`
     NO_HOLDER = "no peer sends it"
     """No node has it and this one should fetch it for all, or the registry is likely to be faster."""
 

@@ -9,7 +9,7 @@ Each message is declared beside its component:
     swarm/messages.py                  leases, sources and turns
     routing/directory/messages.py      records and lookups
     routing/lookup/fact_sharing.py     facts about images and registries
-    endpoint/resolve/outages/witnesses.py   what a registry tells another node
+    resolving/outages/witnesses.py   what a registry tells another node
     membership/declarations/table.py   pauses, outages and purges
     replication/prefetch/messages.py   `prefetch`
     replication/spares/offer.py        spares

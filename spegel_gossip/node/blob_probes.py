@@ -5,10 +5,10 @@ from typing import Final
 
 import trio
 
-from spegel_gossip.endpoint.resolve.requested import RequestedBlobs
-from spegel_gossip.endpoint.resolve.upstreams import Upstreams
 from spegel_gossip.probes.results import NO_RESULT, Contact, ProbeKind, ProbeResult
 from spegel_gossip.probes.sample import SAMPLE_BYTES
+from spegel_gossip.resolving.requested import RequestedBlobs
+from spegel_gossip.resolving.upstreams import Upstreams
 from spegel_gossip.swarm.estimate import PATIENCE
 from spegel_gossip.swarm.pulls import BlobProbe
 from spegel_gossip.transfer.swarm import BlobAccess

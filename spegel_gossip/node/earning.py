@@ -12,15 +12,15 @@ from typing import Final, TypedDict
 import trio
 
 from spegel_gossip.endpoint.decline import MESSAGE_PREFIX
-from spegel_gossip.endpoint.resolve.outages.survey import SUSPICIOUS_STATUSES
-from spegel_gossip.endpoint.resolve.outages.survey_queue import MISS_PAUSE, SURVEY_SPACING
-from spegel_gossip.endpoint.resolve.resolver import Resolver
 from spegel_gossip.interfaces.pulling import PullFailedError, PullLogin, PullProblem
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.probes.login import NO_LOGIN, LoginIdentity, login_key
 from spegel_gossip.probes.results import TEST_TIMEOUT
 from spegel_gossip.replication.prefetch.private import PrivateImages
+from spegel_gossip.resolving.outages.survey import SUSPICIOUS_STATUSES
+from spegel_gossip.resolving.outages.survey_queue import MISS_PAUSE, SURVEY_SPACING
+from spegel_gossip.resolving.resolver import Resolver
 
 EARN_TIMEOUT: Final = 25.0
 """Seconds for all pulls of one request, which must end before the admin socket gives up."""

@@ -5,13 +5,13 @@ from dataclasses import dataclass, replace
 
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.config.values import Store
-from spegel_gossip.endpoint.resolve.requested import RequestedBlobs
 from spegel_gossip.errors import ConfigError
 from spegel_gossip.interfaces.content import ContentStore, ContentStoreUnavailableError
 from spegel_gossip.node.machine import Machine
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.pullpath.containerd_config.checks import CRI_NAMESPACE, ConfigurationWatcher
+from spegel_gossip.resolving.requested import RequestedBlobs
 from spegel_gossip.routing.lookup.repositories import NodeRepositories
 from spegel_gossip.stores.containerd.disk.keeper import DiskKeeper
 from spegel_gossip.stores.containerd.disk.labels import LayerLabels

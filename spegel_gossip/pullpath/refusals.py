@@ -10,8 +10,8 @@ from typing import Final
 
 import trio
 
-from spegel_gossip.endpoint.resolve.outages.evidence import IDLE_TIMEOUT
 from spegel_gossip.probes.results import PROBE_WAIT
+from spegel_gossip.resolving.outages.evidence import IDLE_TIMEOUT
 from spegel_gossip.util.bounded import BoundedTable
 
 REFUSAL_TTL: Final = 3_600.0

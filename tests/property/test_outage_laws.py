@@ -13,9 +13,6 @@ from hypothesis import strategies as st
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from fakes.lone_resolver import LoneResolver
-from spegel_gossip.endpoint.resolve.config import RegistryConfig
-from spegel_gossip.endpoint.resolve.outages.evidence import IDLE_TIMEOUT, MEMORY, RUN_LENGTH, TEST_INTERVAL
-from spegel_gossip.endpoint.resolve.upstreams import STUCK_WAIT
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.oci.resolve_policy import ResolvePolicies
@@ -30,6 +27,9 @@ from spegel_gossip.probes.results import (
     ProbeResult,
     ResolveStep,
 )
+from spegel_gossip.resolving.config import RegistryConfig
+from spegel_gossip.resolving.outages.evidence import IDLE_TIMEOUT, MEMORY, RUN_LENGTH, TEST_INTERVAL
+from spegel_gossip.resolving.upstreams import STUCK_WAIT
 
 SERVER = RegistryEndpoint("https://registry.test/v2")
 KUBELET_BACKOFF = (10, 20)

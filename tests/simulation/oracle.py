@@ -37,7 +37,7 @@ from simulation.verdict import (
     Verdict,
     success_at,
 )
-from spegel_gossip.endpoint.resolve.outages.survey_queue import MISS_PAUSE, SURVEY_SPACING
+from spegel_gossip.resolving.outages.survey_queue import MISS_PAUSE, SURVEY_SPACING
 
 SPREAD_SECONDS = 2
 """The time that news has to reach all nodes."""

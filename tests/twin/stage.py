@@ -7,8 +7,8 @@ from dataclasses import replace
 from lab import images
 from lab.kubelet import pull
 from lab.process import wait_until
-from spegel_gossip.endpoint.resolve.outages.survey_queue import SURVEY_SPACING
-from spegel_gossip.endpoint.resolve.outages.survey_turn import WATCH_INTERVAL
+from spegel_gossip.resolving.outages.survey_queue import SURVEY_SPACING
+from spegel_gossip.resolving.outages.survey_turn import WATCH_INTERVAL
 from twin.attempt import Situation
 from twin.hosts_files import files_of
 from twin.internet import server_context

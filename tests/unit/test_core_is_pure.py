@@ -25,9 +25,9 @@ CORE = [
 ]
 CORE += [
     "interfaces/declines.py",
-    "endpoint/resolve/outages/evidence.py",
+    "resolving/outages/evidence.py",
     "probes/results.py",
-    "endpoint/resolve/decision.py",
+    "resolving/decision.py",
 ]
 PORTS = ["interfaces"]
 PURE_PACKAGES = {"spegel_gossip", "msgpack", "msgspec"}

@@ -8,11 +8,11 @@
 
 # select_area AREA: sets $sources to patterns under spegel_gossip, and $tests to patterns under tests.
 select_area() {
-    resolver_tests="unit/endpoint integration/endpoint property/test_outage_laws.py"
+    resolver_tests="unit/endpoint unit/resolving integration/endpoint integration/resolving property/test_outage_laws.py"
     case $1 in
     address)
         sources="admission/callers.py endpoint/guard.py endpoint/guests.py net/callers.py net/routes.py"
-        tests="unit/admission integration/net/test_callers.py integration/endpoint integration/node/test_own_addresses.py"
+        tests="unit/admission integration/net/test_callers.py integration/endpoint integration/resolving integration/node/test_own_addresses.py"
         ;;
     copies)
         sources="stores/containerd/copies/*.py"
@@ -27,11 +27,11 @@ select_area() {
         tests="unit/pullpath/hosts"
         ;;
     login)
-        sources="endpoint/resolve/grants.py endpoint/logins.py pullpath/own_login.py pullpath/refusals.py"
+        sources="resolving/grants.py endpoint/logins.py pullpath/own_login.py pullpath/refusals.py"
         tests="unit/test_pull_logins.py integration/pullpath/test_own_login.py integration/pullpath/test_testpull.py $resolver_tests"
         ;;
     resolve)
-        sources="endpoint/resolve/*.py endpoint/resolve/outages/*.py"
+        sources="resolving/*.py resolving/outages/*.py"
         tests=$resolver_tests
         ;;
     swim)

@@ -9,7 +9,6 @@ from urllib.parse import urlsplit
 
 import structlog
 
-from spegel_gossip.endpoint.resolve import metrics
 from spegel_gossip.interfaces.pulling import PullLogin
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
@@ -17,6 +16,7 @@ from spegel_gossip.oci.media_type import MANIFESTS
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.probes.login import NO_LOGIN, LoginIdentity
 from spegel_gossip.probes.results import ProbeResult
+from spegel_gossip.resolving import metrics
 from spegel_gossip.stores.containerd.error_chain import Cause, ErrorChain
 
 log = structlog.get_logger(__name__)

@@ -23,7 +23,7 @@ from lab.registry import HOST
 from lab.servers import FORMER_LOGIN, BehindNginx, Distribution, Gitea, Zot
 from lab.shipped import ShippedNode
 from lab.tokens import LOGIN
-from spegel_gossip.endpoint.resolve.outages.evidence import RUN_LENGTH
+from spegel_gossip.resolving.outages.evidence import RUN_LENGTH
 
 WRONG = ("lab", "mistyped-password")
 ATTEMPTS = 3

@@ -9,7 +9,6 @@ import trio
 
 from engines.outages.registry import HOST, MARKS, STATUSES
 from fakes.lone_resolver import LAYER, ROOT, LoneResolver
-from spegel_gossip.endpoint.resolve.config import RegistryConfig
 from spegel_gossip.interfaces.content import BlobAdded
 from spegel_gossip.interfaces.pulling import PullFailedError, PullLogin, PullProblem
 from spegel_gossip.oci.endpoint import RegistryEndpoint
@@ -22,6 +21,7 @@ from spegel_gossip.probes.results import Contact
 from spegel_gossip.pullpath.second_opinion import ContainerdOpinion
 from spegel_gossip.pullpath.testpull.direct import DirectTester
 from spegel_gossip.pullpath.testpull.results import Result
+from spegel_gossip.resolving.config import RegistryConfig
 
 TIMEOUT = 30.0
 """Seconds for which containerd waits for a connection or a response, also from the mirror."""

@@ -11,7 +11,6 @@ from spegel_gossip.endpoint.content import ContentFinder
 from spegel_gossip.endpoint.decline import Decliner
 from spegel_gossip.endpoint.hooks import PullPreparation
 from spegel_gossip.endpoint.mirror import Mirror
-from spegel_gossip.endpoint.resolve.config import RegistryConfig
 from spegel_gossip.endpoint.server import RegistryServer
 from spegel_gossip.endpoint.service import RegistryService
 from spegel_gossip.interfaces.routing import Repositories
@@ -19,6 +18,7 @@ from spegel_gossip.net.streaming.pump import Pump
 from spegel_gossip.node.listeners import listen
 from spegel_gossip.oci.allowed_blobs import AllowedBlobs
 from spegel_gossip.oci.filters import ContentFilter
+from spegel_gossip.resolving.config import RegistryConfig
 from spegel_gossip.swim.address import Address
 from spegel_gossip.util.health import Health
 

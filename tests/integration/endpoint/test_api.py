@@ -4,11 +4,11 @@ from fakes.http_client import HttpClient
 from fakes.memory_peers import MemoryFetcher, MemoryRouter
 from fakes.memory_store import MemoryStore
 from spegel_gossip.config.values import parse_default_registry
-from spegel_gossip.endpoint.resolve.config import RegistryConfig
 from spegel_gossip.interfaces.routing import AllHoldersFailedError, OwnersUnreachableError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.reference import TagName
+from spegel_gossip.resolving.config import RegistryConfig
 from spegel_gossip.util.health import Health
 
 DIGEST = Digest.of(b"nobody has this")

@@ -7,11 +7,11 @@ import trio
 
 from fakes.lone_resolver import LoneResolver
 from spegel_gossip.endpoint.manifest_downloads import ManifestDownloads
-from spegel_gossip.endpoint.resolve.config import RegistryConfig
-from spegel_gossip.endpoint.resolve.upstreams import CHECK_INTERVAL
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.probes.results import NO_RESULT, Contact, ProbeKind, ProbeOutcome, ProbeResult
 from spegel_gossip.pullpath.model import PullPath
+from spegel_gossip.resolving.config import RegistryConfig
+from spegel_gossip.resolving.upstreams import CHECK_INTERVAL
 from spegel_gossip.swim.address import Address
 
 MIRROR = '[host."http://127.0.0.1:21500"]\n'

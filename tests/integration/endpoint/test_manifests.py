@@ -8,7 +8,6 @@ import pytest
 from fakes.http_client import HttpClient
 from fakes.memory_peers import MemoryFetcher, MemoryRouter
 from fakes.memory_store import MemoryReader, MemoryStore
-from spegel_gossip.endpoint.resolve.config import RegistryConfig
 from spegel_gossip.errors import Explanation
 from spegel_gossip.interfaces.content import Availability
 from spegel_gossip.oci import media_type as types
@@ -16,6 +15,7 @@ from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.oci.tag_policy import TagPolicies
+from spegel_gossip.resolving.config import RegistryConfig
 
 NGINX = TagName("docker.io", "library/nginx", "1.27")
 BY_TAG = "/v2/library/nginx/manifests/1.27?ns=docker.io"

@@ -5,7 +5,6 @@ import pytest
 from fakes.memory_peers import MemoryRouter
 from fakes.memory_store import MemoryStore
 from spegel_gossip.config.values import parse_default_registry
-from spegel_gossip.endpoint.resolve.candidates import Candidate
 from spegel_gossip.endpoint.responses import TagPolicyError
 from spegel_gossip.endpoint.tags import Tags
 from spegel_gossip.errors import ConfigError
@@ -15,6 +14,7 @@ from spegel_gossip.oci.descriptor import Descriptor
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.oci.tag_policy import CLUSTER, NEVER, TagPolicy
+from spegel_gossip.resolving.candidates import Candidate
 
 INDEX = json.dumps({"schemaVersion": 2, "manifests": []}).encode()
 PULLED = Candidate.of_tag_record(Digest.of(INDEX), 1000.0)

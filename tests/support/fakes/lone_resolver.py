@@ -6,17 +6,17 @@ from fakes.memory_facts import MemoryFacts
 from fakes.memory_store import MemoryStore
 from lab import images
 from spegel_gossip.endpoint.manifests import Manifests
-from spegel_gossip.endpoint.resolve.catalog import Catalog
-from spegel_gossip.endpoint.resolve.config import RegistryConfig
-from spegel_gossip.endpoint.resolve.outages.shared_probes import ProbeRunner
-from spegel_gossip.endpoint.resolve.resolver import Resolver
-from spegel_gossip.endpoint.resolve.upstreams import Upstreams
 from spegel_gossip.interfaces.content import ImageChanged
 from spegel_gossip.interfaces.declines import DeferredToRegistryError, RegistryDownError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.filters import ContentFilter
 from spegel_gossip.oci.manifest import Platform
 from spegel_gossip.oci.reference import pinned, repository_of
+from spegel_gossip.resolving.catalog import Catalog
+from spegel_gossip.resolving.config import RegistryConfig
+from spegel_gossip.resolving.outages.shared_probes import ProbeRunner
+from spegel_gossip.resolving.resolver import Resolver
+from spegel_gossip.resolving.upstreams import Upstreams
 
 _IMAGE = images.image(1, [0])
 ROOT = Digest.parse(_IMAGE.root.digest)

@@ -5,9 +5,9 @@ from collections import Counter, defaultdict
 
 import trio
 
-from spegel_gossip.endpoint.resolve.outages.shared_probes import ProbeRunner
-from spegel_gossip.endpoint.resolve.outages.survey_queue import Surveyor, SurveyRequest
-from spegel_gossip.endpoint.resolve.outages.survey_turn import Rivals
+from spegel_gossip.resolving.outages.shared_probes import ProbeRunner
+from spegel_gossip.resolving.outages.survey_queue import Surveyor, SurveyRequest
+from spegel_gossip.resolving.outages.survey_turn import Rivals
 
 ROUND_TRIP = 0.002
 ADVERTISED_AFTER = 0.012

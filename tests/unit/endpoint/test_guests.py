@@ -8,13 +8,13 @@ import trio
 
 from fakes.lone_resolver import LAYER, ROOT, LoneResolver
 from spegel_gossip.endpoint.guests import PROBE_INTERVAL, PUBLIC_INTERVAL, Guests
-from spegel_gossip.endpoint.resolve.config import RegistryConfig
 from spegel_gossip.interfaces.declines import DeclineReason, DeferredToRegistryError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.oci.resolve_policy import ResolvePolicies
 from spegel_gossip.probes.results import Contact, ProbeOutcome, ProbeResult, ResolveStep
+from spegel_gossip.resolving.config import RegistryConfig
 
 NAME = Reference.parse("registry.test/team/app:v1")
 SERVER = RegistryEndpoint("https://registry.test/v2")
