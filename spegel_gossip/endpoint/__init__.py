@@ -12,7 +12,6 @@ app                 the Quart application: every route, and the error handlers
 mirror              takes a request through test pulls, logins and the pause, and declines a miss
 logins              asks containerd for the pull secret, under the policy `login`
 hooks               the other parts of the node that the mirror consults first
-clients             tells which clients can fall back to the registry
 content             finds the content: the filters, then the local store, then peers
 repository_view     limits a request to the blobs of its repository
 sticky              resolves image names for podman, CRI-O and skopeo; `resolving/` does so for runtimes

@@ -12,8 +12,8 @@ from typing import Final
 
 import trio
 
-from spegel_gossip.endpoint.clients import Client
 from spegel_gossip.interfaces.declines import DeclineReason, DeferredToRegistryError
+from spegel_gossip.net.clients import Client
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.oci.request import BlobRequest, ManifestRequest
 from spegel_gossip.util.bounded import BoundedTable

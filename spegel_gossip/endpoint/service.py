@@ -4,11 +4,11 @@ from collections.abc import Mapping
 from contextlib import ExitStack
 from typing import Protocol
 
-from spegel_gossip.endpoint.clients import Client
 from spegel_gossip.endpoint.logins import Logins
 from spegel_gossip.endpoint.responses import RegistryResponse
 from spegel_gossip.endpoint.tag_lists import TagLists
 from spegel_gossip.ledger.pulls import Ledger
+from spegel_gossip.net.clients import Client
 from spegel_gossip.net.http.connection import Exchange
 from spegel_gossip.net.http.head import Request
 from spegel_gossip.oci.request import BlobRequest, ManifestRequest

@@ -16,12 +16,12 @@ from typing import Final
 import trio
 
 from spegel_gossip.endpoint.blobs import Blobs
-from spegel_gossip.endpoint.clients import Client
 from spegel_gossip.endpoint.manifests import Manifests
 from spegel_gossip.endpoint.responses import MissingPlatformError
 from spegel_gossip.interfaces.declines import DeclineReason, DeferredToRegistryError, ForeignManifestError
 from spegel_gossip.interfaces.manifests import VerifiedManifest
 from spegel_gossip.interfaces.routing import RoutingError
+from spegel_gossip.net.clients import Client
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import IndexEntry, Manifest, Platform, parse_manifest_untrusted
 from spegel_gossip.oci.platforms import normalize

@@ -1,16 +1,17 @@
-"""The interface through which `prefetch` pulls an image into the local content store."""
+"""The interface through which the mirror starts pulls of its own, to prefetch an image or as a test."""
 
 import base64
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from enum import IntEnum
+from enum import Enum, IntEnum, auto
 from typing import Final, Protocol
 from urllib.parse import quote_plus
 
 from spegel_gossip.errors import SpegelGossipError
 from spegel_gossip.interfaces.spares import Image
 from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference
 
 PULL_TIMEOUT: Final = 3_600.0
@@ -150,3 +151,23 @@ class ImagePuller(Protocol):
 
     async def pull(self, image: Reference) -> None:
         """Download the blobs of an image that are not stored yet. Raises `PullFailedError` on failure."""
+
+
+class Reply(Enum):
+    """How the mirror responds to a request of its own test pull, unless it sends a `Redirect`."""
+
+    MISS = auto()
+    """A 404, after which containerd tries its next host."""
+
+    FAILURE = auto()
+    """The same, but with an error that does not outrank that host's on containerd 2.x."""
+
+    FOUND = auto()
+    """A 200 without a length. containerd follows it with a `GET`, for which it tries no other host."""
+
+
+@dataclass(frozen=True, slots=True)
+class Redirect:
+    host: RegistryEndpoint
+    path: str
+    """The path below the host's API root."""

@@ -20,7 +20,6 @@ for imported and retagged images.
 """
 
 import math
-import re
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Final
@@ -41,8 +40,6 @@ from spegel_gossip.oci.resolve_policy import ResolvePolicy
 from spegel_gossip.probes.results import NO_RESULT, Contact, ProbeOutcome, ProbeResult
 from spegel_gossip.resolving.config import RegistryConfig
 from spegel_gossip.resolving.outages.evidence import MEMORY, TEST_INTERVAL
-
-_RUNTIME: Final = re.compile(r"(?:^|[\s(])(?:containerd|docker|buildkit|nerdctl)[\w-]*/", re.IGNORECASE)
 
 
 class Need(Enum):
@@ -323,8 +320,3 @@ def _state_of_failure(situation: Situation) -> RegistryState:
 def effective_policy(name: Reference, config: RegistryConfig) -> ResolvePolicy:
     """Return the policy that applies to an image name, from `--resolve-policy` and `--tag-policy`."""
     return policy_for(config.resolve_policies.policy_of(name), config.tag_policies.rule_for(name.tag_name))
-
-
-def is_runtime(user_agent: str) -> bool:
-    """Return whether a User-Agent header identifies containerd, Docker, BuildKit or nerdctl."""
-    return _RUNTIME.search(user_agent) is not None

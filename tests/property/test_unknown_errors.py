@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from fakes.content_requests import content_request
 from spegel_gossip.diagnostics.doctor.certificates import is_trusted_by_containerd
-from spegel_gossip.interfaces.pulling import PullLogin, PullProblem
+from spegel_gossip.interfaces.pulling import PullLogin, PullProblem, Reply
 from spegel_gossip.net.http.head import Request
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
@@ -86,8 +86,8 @@ class Containerd:
         headers = {"user-agent": self._agent, "accept": "a/b, c/d, */*"}
         request = content_request(image.registry, image.repository, f"manifests/{image.digest}")
         for method in ("HEAD", "GET"):
-            response = await self.tester.intercept(request, Request(method, "/", headers, 0, True))
-            if response is None or response.status != 200:
+            reply = await self.tester.intercept(request, Request(method, "/", headers, 0, True))
+            if reply is not Reply.FOUND:
                 break
         raise _translate_error(self._error)
 

@@ -15,16 +15,14 @@ pod's secret could reach a host that lacks the capability `resolve`.
 """
 
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Final, Protocol
 from urllib.parse import urlsplit
 
 import trio
 
-from spegel_gossip.endpoint.clients import ContainerdRelease, is_for_name, user_agent_of
-from spegel_gossip.endpoint.decline import MESSAGE_PREFIX, decline_test, loses_headers, url_at
-from spegel_gossip.endpoint.responses import RegistryResponse
-from spegel_gossip.interfaces.pulling import LoginPuller, PullFailedError, PullProblem
+from spegel_gossip.interfaces.pulling import LoginPuller, PullFailedError, PullProblem, Redirect, Reply
+from spegel_gossip.net.clients import ContainerdRelease, is_for_name, loses_headers, user_agent_of
 from spegel_gossip.net.http.head import Request
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
@@ -89,12 +87,12 @@ class _Pull:
         may_be_error = self.route is Route.ALONE and not self.host.is_asked_for_content
         self.end(Result.UNKNOWN_STATUS if may_be_error else result_of_content(self.host, media_type))
 
-    def respond(self, request: ManifestRequest | BlobRequest, head: Request) -> RegistryResponse:
+    def respond(self, request: ManifestRequest | BlobRequest, head: Request) -> Reply | Redirect:
         if self.route is Route.MIRROR:
             self.first_request = self.first_request or head
             self.scope.cancel()
         if self.route in {Route.USUAL, Route.MIRROR} or isinstance(request, BlobRequest):
-            return _decline(request, head)
+            return _decline(head)
         containerd = ContainerdRelease.of(user_agent_of(head))
         hides_status = containerd is not None and not containerd.checks_resolving_get
         # With one host, a `HEAD` is enough. It counts as no pull, and can save a second test pull.
@@ -111,12 +109,10 @@ class _Pull:
                 self.end(Result.UNCLEAR)
         self._observe(self.host.endpoint, self.host.failure, head)
         if self.scope.cancel_called:
-            return _decline(request, head)
+            return _decline(head)
         if self.route is Route.ALONE and head.method == "HEAD":
-            return replace(decline_test(request), status=200, body=b"", has_length=False)
-        return decline_test(
-            request, location=url_at(self.host.with_scheme, self._path(request), request.registry)
-        )
+            return Reply.FOUND
+        return Redirect(self.host.with_scheme, self._path(request))
 
     def _path(self, request: ManifestRequest) -> str:
         name, failure = self.name, self.host.failure
@@ -227,21 +223,19 @@ class PullTester:
 
     async def intercept(
         self, request: ManifestRequest | BlobRequest, head: Request
-    ) -> RegistryResponse | None:
+    ) -> Reply | Redirect | None:
         if (pull := self._pulls.get(request.name.digest)) is None:
             return None
         if not is_for_name(head):
             pull.begin_download(head.headers.get("accept", "").removesuffix(", */*"))
-        response = pull.respond(request, head)
+        reply = pull.respond(request, head)
         if pull.scope.cancel_called:
             # Older containerds take even a 404 for the manifest, and could store it after the discard.
             await pull.gone.wait()
-        return response
+        return reply
 
 
-def _decline(request: ManifestRequest | BlobRequest, head: Request) -> RegistryResponse:
+def _decline(head: Request) -> Reply:
     # A 404 would outrank a refused login on containerd 2.x. On 1.x it hides nothing.
     containerd = ContainerdRelease.of(user_agent_of(head))
-    return decline_test(
-        request, location=f"{MESSAGE_PREFIX}test" if containerd and containerd.ranks_errors else ""
-    )
+    return Reply.FAILURE if containerd and containerd.ranks_errors else Reply.MISS

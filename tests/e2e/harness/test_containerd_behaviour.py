@@ -6,8 +6,8 @@ from e2e.harness.behaviour import CHALLENGE, hang_up
 from lab.containerd import BOTH
 from lab.front import WEB_PAGE
 from lab.kubelet import pull
-from spegel_gossip.endpoint.clients import is_for_name
 from spegel_gossip.endpoint.decline import MESSAGE_PREFIX
+from spegel_gossip.net.clients import is_for_name
 from spegel_gossip.net.http.head import Request
 from spegel_gossip.pullpath.containerd_config.configuration import has_destination_policy
 from spegel_gossip.stores.containerd.error_chain import Cause

@@ -6,7 +6,6 @@ import trio
 from fakes.http_client import HttpClient
 from fakes.memory_peers import MemoryFetcher, MemoryRouter
 from fakes.memory_store import MemoryStore
-from spegel_gossip.endpoint.clients import Client
 from spegel_gossip.endpoint.content import ContentFinder
 from spegel_gossip.endpoint.decline import Decliner
 from spegel_gossip.endpoint.hooks import PullPreparation
@@ -14,6 +13,7 @@ from spegel_gossip.endpoint.mirror import Mirror
 from spegel_gossip.endpoint.server import RegistryServer
 from spegel_gossip.endpoint.service import RegistryService
 from spegel_gossip.interfaces.routing import Repositories
+from spegel_gossip.net.clients import Client
 from spegel_gossip.net.streaming.pump import Pump
 from spegel_gossip.node.listeners import listen
 from spegel_gossip.oci.allowed_blobs import AllowedBlobs

@@ -7,10 +7,10 @@ import trio
 
 from fakes.content_requests import content_request
 from fakes.memory_store import MemoryStore
-from spegel_gossip.endpoint.clients import ContainerdRelease
 from spegel_gossip.endpoint.decline import STORE_LAG, Decliner
 from spegel_gossip.endpoint.responses import Kind, error_response
 from spegel_gossip.interfaces.declines import DeclineReason, DeferredToRegistryError
+from spegel_gossip.net.clients import ContainerdRelease
 from spegel_gossip.net.http.head import parse_head_untrusted
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint

@@ -1,8 +1,8 @@
 import trio
 
-from spegel_gossip.endpoint.clients import Client
 from spegel_gossip.endpoint.pause import IDLE_TIMEOUT, SUCCESSOR_IDLE_TIMEOUT, PauseGate
 from spegel_gossip.interfaces.declines import DeferredToRegistryError
+from spegel_gossip.net.clients import Client
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import TagName
 from spegel_gossip.oci.request import BlobRequest, ManifestRequest

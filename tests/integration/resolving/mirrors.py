@@ -12,7 +12,6 @@ from fakes.http_client import HttpClient
 from fakes.memory_store import MemoryStore
 from fakes.virtual_time import settle
 from lab import images
-from spegel_gossip.endpoint.clients import Client
 from spegel_gossip.endpoint.content import ContentFinder
 from spegel_gossip.endpoint.decline import Decliner
 from spegel_gossip.endpoint.hooks import PullPreparation
@@ -20,6 +19,7 @@ from spegel_gossip.endpoint.mirror import Mirror
 from spegel_gossip.endpoint.server import RegistryServer
 from spegel_gossip.interfaces.content import BlobAdded, ImageChanged, TagChanged
 from spegel_gossip.ledger.attempts import RETRY_AFTER
+from spegel_gossip.net.clients import Client
 from spegel_gossip.net.streaming.pump import Pump
 from spegel_gossip.node.listeners import listen
 from spegel_gossip.oci.allowed_blobs import AllowedBlobs

@@ -1,6 +1,6 @@
 import pytest
 
-from spegel_gossip.endpoint.clients import (
+from spegel_gossip.net.clients import (
     Client,
     ContainerdRelease,
     identify,

@@ -8,8 +8,10 @@ import re
 from enum import Enum, auto
 from typing import Final, NamedTuple, Self
 
+from spegel_gossip.admission.entry import COOKIE
 from spegel_gossip.net.http.head import Request
-from spegel_gossip.resolving.decision import is_runtime
+
+_RUNTIME: Final = re.compile(r"(?:^|[\s(])(?:containerd|docker|buildkit|nerdctl)[\w-]*/", re.IGNORECASE)
 
 _CONTAINERS_IMAGE: Final = re.compile(r"(?:containers|libpod|podman|buildah|cri-o|skopeo)/", re.IGNORECASE)
 
@@ -27,6 +29,9 @@ tools.
 
 # A repository name cannot contain a colon, so an underscore may separate the port.
 _LOCATION: Final = re.compile(r"(?P<host>[a-z0-9.-]+)(?:[_:](?P<port>[0-9]+))?/(?P<repository>.+)")
+
+_DROPPED_HEADERS: Final = frozenset({"authorization", "proxy-authorization", "cookie", "cookie2"})
+"""Go drops these at a redirect. containerd sends its `registry.headers` to all hosts, the mirror included."""
 
 
 class Client(Enum):
@@ -130,6 +135,11 @@ def is_for_name(request: Request) -> bool:
     return request.method == "HEAD" or request.headers.get("accept", "").count(",") > 1
 
 
+def loses_headers(request: Request) -> bool:
+    """Return whether a redirect would drop one of the request's headers, apart from the mirror's cookie."""
+    return any(request.headers[name] != COOKIE for name in _DROPPED_HEADERS.intersection(request.headers))
+
+
 def is_other_program(request: Request, *, daemon_version: str) -> bool:
     """Return whether Docker or nerdctl has sent a request with containerd's library.
 
@@ -141,7 +151,7 @@ def is_other_program(request: Request, *, daemon_version: str) -> bool:
 
 
 def identify(user_agent: str) -> Client:
-    if is_runtime(user_agent):
+    if _RUNTIME.search(user_agent):
         return Client.RUNTIME
     if not _CONTAINERS_IMAGE.match(user_agent):
         return Client.OTHER
