@@ -4,9 +4,6 @@ hosts              writes, repairs and removes the hosts.toml files
 containerd_config  reads containerd's own configuration
 model              the configuration, directories, hosts and trust, each known or unknown
 entries            finds out whether the mirror's entries have its cookie and TLS
-second_opinion     has containerd confirm a failed probe, because its proxy and resolver are unknown
-testpull           runs the test pulls for that
 redirect_policy    decides whether containerd's destination policy lets the mirror redirect to a host
 own_login          identifies the login that containerd uses for a pull without a secret
-refusals           ends a login's test pulls once the registry has refused it
 """

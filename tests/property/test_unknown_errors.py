@@ -23,9 +23,9 @@ from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.probes.all_hosts import RegistryProber
 from spegel_gossip.probes.login import NO_LOGIN, LoginIdentity
 from spegel_gossip.probes.results import Contact, Opinion, ProbeOutcome, ProbeResult, ResolveStep
-from spegel_gossip.pullpath.second_opinion import ContainerdOpinion
-from spegel_gossip.pullpath.testpull.direct import DirectTester
-from spegel_gossip.pullpath.testpull.through_cri import PullTester
+from spegel_gossip.resolving.testpull.direct import DirectTester
+from spegel_gossip.resolving.testpull.second_opinion import ContainerdOpinion
+from spegel_gossip.resolving.testpull.through_cri import PullTester
 from spegel_gossip.stores.containerd.error_chain import Cause, read_error
 from spegel_gossip.stores.containerd.puller import _translate_error
 

@@ -11,7 +11,7 @@ from spegel_gossip.node.resolution import make_second_opinion
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.probes.results import NO_RESULT
-from spegel_gossip.pullpath.testpull.results import FailedHost, Route
+from spegel_gossip.resolving.testpull.results import FailedHost, Route
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 
 

@@ -27,8 +27,8 @@ select_area() {
         tests="unit/pullpath/hosts"
         ;;
     login)
-        sources="resolving/grants.py endpoint/logins.py pullpath/own_login.py pullpath/refusals.py"
-        tests="unit/test_pull_logins.py integration/pullpath/test_own_login.py integration/pullpath/test_testpull.py $resolver_tests"
+        sources="resolving/grants.py endpoint/logins.py pullpath/own_login.py resolving/testpull/refusals.py"
+        tests="unit/test_pull_logins.py integration/pullpath/test_own_login.py $resolver_tests"
         ;;
     resolve)
         sources="resolving/*.py resolving/outages/*.py"

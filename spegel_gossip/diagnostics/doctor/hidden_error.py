@@ -19,7 +19,7 @@ from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.probes.login import NO_LOGIN, LoginIdentity
 from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.pullpath.own_login import OwnLogins
-from spegel_gossip.pullpath.testpull.direct import DirectTester
+from spegel_gossip.resolving.testpull.direct import DirectTester
 from spegel_gossip.stores.containerd.error_chain import Cause, read_error
 
 ASK_TIMEOUT: Final = 24.0

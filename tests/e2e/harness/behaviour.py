@@ -17,8 +17,8 @@ from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.probes.login import LoginIdentity
 from spegel_gossip.probes.results import Contact, ProbeOutcome, ProbeResult
-from spegel_gossip.pullpath.testpull.direct import DirectTester
-from spegel_gossip.pullpath.testpull.results import FailedHost
+from spegel_gossip.resolving.testpull.direct import DirectTester
+from spegel_gossip.resolving.testpull.results import FailedHost
 from spegel_gossip.stores.containerd.config import ContainerdConfig
 from spegel_gossip.stores.containerd.error_chain import read_error
 from spegel_gossip.stores.containerd.link import ContainerdLink

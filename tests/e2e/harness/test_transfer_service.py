@@ -6,7 +6,7 @@ from e2e.harness.behaviour import CHALLENGE, LOGIN, hang_up
 from lab.front import NOTICE, WEB_PAGE
 from spegel_gossip.probes.login import LoginIdentity
 from spegel_gossip.probes.results import Contact
-from spegel_gossip.pullpath.testpull.results import Result
+from spegel_gossip.resolving.testpull.results import Result
 
 SINCE = "2.0"
 DIFFERS_BY_VERSION = True

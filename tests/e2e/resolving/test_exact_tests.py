@@ -12,7 +12,7 @@ from e2e.resolving.scenes import SEEDS, Bench, result
 from lab.kubelet import enable_cri, pull
 from lab.process import wait_until
 from lab.registry import HOST
-from spegel_gossip.pullpath.testpull.direct import TEST_HEADER
+from spegel_gossip.resolving.testpull.direct import TEST_HEADER
 
 SINCE = "2.0"
 pytestmark = pytest.mark.differs_by_version

@@ -18,10 +18,10 @@ from spegel_gossip.probes.all_hosts import RegistryProber
 from spegel_gossip.probes.dial import RuntimeView
 from spegel_gossip.probes.login import NO_LOGIN, LoginIdentity
 from spegel_gossip.probes.results import Contact
-from spegel_gossip.pullpath.second_opinion import ContainerdOpinion
-from spegel_gossip.pullpath.testpull.direct import DirectTester
-from spegel_gossip.pullpath.testpull.results import Result
 from spegel_gossip.resolving.config import RegistryConfig
+from spegel_gossip.resolving.testpull.direct import DirectTester
+from spegel_gossip.resolving.testpull.results import Result
+from spegel_gossip.resolving.testpull.second_opinion import ContainerdOpinion
 
 TIMEOUT = 30.0
 """Seconds for which containerd waits for a connection or a response, also from the mirror."""

@@ -7,8 +7,8 @@ from fakes.configured_containerd import ConfiguredContainerd
 from spegel_gossip.probes.login import NO_LOGIN, UNREADABLE_LOGIN, LoginIdentity, login_key
 from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.pullpath.own_login import OwnLogins
-from spegel_gossip.pullpath.refusals import REFUSAL_TTL, Refusals
 from spegel_gossip.resolving.outages.evidence import IDLE_TIMEOUT
+from spegel_gossip.resolving.testpull.refusals import REFUSAL_TTL, Refusals
 from spegel_gossip.swim.address import Address
 
 SECRET = LoginIdentity(login_key("docker.io", b"user", "pässword".encode(), None))

@@ -64,10 +64,10 @@ from spegel_gossip.probes.results import (
     ResolveStep,
 )
 from spegel_gossip.pullpath.model import PullPath
-from spegel_gossip.pullpath.refusals import Refusals
-from spegel_gossip.pullpath.testpull.direct import DirectTester
-from spegel_gossip.pullpath.testpull.results import AS_GUEST, FailedHost, Result, Route
-from spegel_gossip.pullpath.testpull.through_cri import PullTester
+from spegel_gossip.resolving.testpull.direct import DirectTester
+from spegel_gossip.resolving.testpull.refusals import Refusals
+from spegel_gossip.resolving.testpull.results import AS_GUEST, FailedHost, Result, Route
+from spegel_gossip.resolving.testpull.through_cri import PullTester
 from spegel_gossip.util.resources import run_in_thread
 
 _ABSENT: Final = Digest.of(b"no registry has this manifest")

@@ -5,7 +5,7 @@ from contextlib import suppress
 from spegel_gossip.interfaces.pulling import ImagePuller, PullFailedError
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.pullpath.model import PullPath
-from spegel_gossip.pullpath.testpull.direct import DirectTester, InexactTestError
+from spegel_gossip.resolving.testpull.direct import DirectTester, InexactTestError
 from spegel_gossip.stores.containerd.error_chain import Cause, read_error
 from spegel_gossip.util.resources import run_in_thread
 

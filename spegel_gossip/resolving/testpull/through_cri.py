@@ -30,7 +30,7 @@ from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.oci.request import BlobRequest, ManifestRequest
 from spegel_gossip.probes.login import LoginIdentity
 from spegel_gossip.probes.results import NO_RESULT, TEST_TIMEOUT, Contact, ProbeResult, ResolveStep
-from spegel_gossip.pullpath.testpull.results import (
+from spegel_gossip.resolving.testpull.results import (
     AS_GUEST,
     FailedHost,
     Result,

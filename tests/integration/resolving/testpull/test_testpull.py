@@ -16,8 +16,8 @@ from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.probes.login import NO_LOGIN, LoginIdentity
 from spegel_gossip.probes.results import Contact, ProbeOutcome, ProbeResult
-from spegel_gossip.pullpath.testpull.results import FailedHost, Result, Route
-from spegel_gossip.pullpath.testpull.through_cri import PullTester
+from spegel_gossip.resolving.testpull.results import FailedHost, Result, Route
+from spegel_gossip.resolving.testpull.through_cri import PullTester
 from spegel_gossip.stores.containerd.puller import _translate_error
 
 REGISTRY, CACHE = RegistryEndpoint("https://registry.test/v2"), RegistryEndpoint("https://cache.test/v2")

@@ -24,8 +24,8 @@ from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.probes.login import NO_LOGIN, LoginIdentity
 from spegel_gossip.probes.results import NO_RESULT, Contact
 from spegel_gossip.pullpath.hosts.values import RegistryUrl
-from spegel_gossip.pullpath.testpull.hosts_file import hosts_file, temporary_hosts
-from spegel_gossip.pullpath.testpull.results import (
+from spegel_gossip.resolving.testpull.hosts_file import hosts_file, temporary_hosts
+from spegel_gossip.resolving.testpull.results import (
     FailedHost,
     Result,
     Route,

@@ -15,7 +15,7 @@ import trio
 
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.pullpath.model import PullPath
-from spegel_gossip.pullpath.testpull.through_cri import PullTester
+from spegel_gossip.resolving.testpull.through_cri import PullTester
 from spegel_gossip.util.resources import run_in_thread
 
 _OF_THE_CONNECTION: Final = frozenset({"host", "connection", "traceparent", "tracestate"})

@@ -14,9 +14,9 @@ from spegel_gossip.net.http.head import Request
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.probes.results import Contact, ProbeOutcome, ProbeResult
-from spegel_gossip.pullpath.testpull.cri_headers import CriHeaders, for_every_host
-from spegel_gossip.pullpath.testpull.direct import TEST_HEADER, DirectTester
-from spegel_gossip.pullpath.testpull.results import FailedHost, Result
+from spegel_gossip.resolving.testpull.cri_headers import CriHeaders, for_every_host
+from spegel_gossip.resolving.testpull.direct import TEST_HEADER, DirectTester
+from spegel_gossip.resolving.testpull.results import FailedHost, Result
 
 NAME = Reference.parse("registry.test/app:v1")
 CACHE = RegistryEndpoint(
