@@ -23,7 +23,7 @@ from spegel_gossip.diagnostics.admin.shapes import FindingsShape, finding_shape
 from spegel_gossip.diagnostics.host_port import host_port_remedy
 from spegel_gossip.diagnostics.mirror_use import check_port
 from spegel_gossip.diagnostics.pull_errors import is_unresolved
-from spegel_gossip.interfaces.pulling import PullFailedError, PullProblem, Reply
+from spegel_gossip.interfaces.pulling import PlainReply, PullFailedError, PullProblem
 from spegel_gossip.net.http.head import Request
 from spegel_gossip.net.proxies import is_loopback
 from spegel_gossip.oci.digest import Digest
@@ -120,14 +120,14 @@ class PullCheck:
         self._lock = trio.Lock()
         self._pulls: dict[Reference, _TestPull] = {}
 
-    async def intercept(self, request: ManifestRequest | BlobRequest, head: Request) -> Reply | None:
+    async def intercept(self, request: ManifestRequest | BlobRequest, head: Request) -> PlainReply | None:
         """Record and decline the first request of a test pull, and cancel one that begins a download."""
         if head.method == "HEAD" and (pull := self._pulls.get(request.name)) is not None:
             pull.was_requested = True
             if pull.ends_at_mirror:
                 pull.scope.cancel()
                 await trio.sleep(CANCEL_DELAY)
-            return Reply.MISS
+            return PlainReply.MISS
         # A download accepts one media type. Other GETs belong to resolving.
         if self._pulls and head.method == "GET" and head.headers.get("accept", "").count(",") <= 1:
             await self._stop_download(request.name)

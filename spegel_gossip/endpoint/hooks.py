@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Protocol
 
-from spegel_gossip.interfaces.pulling import Redirect, Reply
+from spegel_gossip.interfaces.pulling import PlainReply, Redirect
 from spegel_gossip.net.http.head import Request
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
@@ -46,5 +46,5 @@ class Interceptor(Protocol):
 
     async def intercept(
         self, request: ManifestRequest | BlobRequest, head: Request
-    ) -> Reply | Redirect | None:
+    ) -> PlainReply | Redirect | None:
         """Return how to respond, or None if the request belongs to another pull."""

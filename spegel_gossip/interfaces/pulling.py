@@ -153,7 +153,7 @@ class ImagePuller(Protocol):
         """Download the blobs of an image that are not stored yet. Raises `PullFailedError` on failure."""
 
 
-class Reply(Enum):
+class PlainReply(Enum):
     """How the mirror responds to a request of its own test pull, unless it sends a `Redirect`."""
 
     MISS = auto()

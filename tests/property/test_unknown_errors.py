@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from fakes.content_requests import content_request
 from spegel_gossip.diagnostics.doctor.certificates import is_trusted_by_containerd
-from spegel_gossip.interfaces.pulling import PullLogin, PullProblem, Reply
+from spegel_gossip.interfaces.pulling import PlainReply, PullLogin, PullProblem
 from spegel_gossip.net.http.head import Request
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
@@ -87,7 +87,7 @@ class Containerd:
         request = content_request(image.registry, image.repository, f"manifests/{image.digest}")
         for method in ("HEAD", "GET"):
             reply = await self.tester.intercept(request, Request(method, "/", headers, 0, True))
-            if reply is not Reply.FOUND:
+            if reply is not PlainReply.FOUND:
                 break
         raise _translate_error(self._error)
 

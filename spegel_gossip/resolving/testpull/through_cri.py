@@ -21,7 +21,7 @@ from urllib.parse import urlsplit
 
 import trio
 
-from spegel_gossip.interfaces.pulling import LoginPuller, PullFailedError, PullProblem, Redirect, Reply
+from spegel_gossip.interfaces.pulling import LoginPuller, PlainReply, PullFailedError, PullProblem, Redirect
 from spegel_gossip.net.clients import ContainerdRelease, is_for_name, loses_headers, user_agent_of
 from spegel_gossip.net.http.head import Request
 from spegel_gossip.oci.digest import Digest
@@ -87,7 +87,7 @@ class _Pull:
         may_be_error = self.route is Route.ALONE and not self.host.is_asked_for_content
         self.end(Result.UNKNOWN_STATUS if may_be_error else result_of_content(self.host, media_type))
 
-    def respond(self, request: ManifestRequest | BlobRequest, head: Request) -> Reply | Redirect:
+    def respond(self, request: ManifestRequest | BlobRequest, head: Request) -> PlainReply | Redirect:
         if self.route is Route.MIRROR:
             self.first_request = self.first_request or head
             self.scope.cancel()
@@ -111,7 +111,7 @@ class _Pull:
         if self.scope.cancel_called:
             return _decline(head)
         if self.route is Route.ALONE and head.method == "HEAD":
-            return Reply.FOUND
+            return PlainReply.FOUND
         return Redirect(self.host.with_scheme, self._path(request))
 
     def _path(self, request: ManifestRequest) -> str:
@@ -223,7 +223,7 @@ class PullTester:
 
     async def intercept(
         self, request: ManifestRequest | BlobRequest, head: Request
-    ) -> Reply | Redirect | None:
+    ) -> PlainReply | Redirect | None:
         if (pull := self._pulls.get(request.name.digest)) is None:
             return None
         if not is_for_name(head):
@@ -235,7 +235,7 @@ class PullTester:
         return reply
 
 
-def _decline(head: Request) -> Reply:
+def _decline(head: Request) -> PlainReply:
     # A 404 would outrank a refused login on containerd 2.x. On 1.x it hides nothing.
     containerd = ContainerdRelease.of(user_agent_of(head))
-    return Reply.FAILURE if containerd and containerd.ranks_errors else Reply.MISS
+    return PlainReply.FAILURE if containerd and containerd.ranks_errors else PlainReply.MISS
