@@ -175,7 +175,7 @@ SITUATIONS = {
     "starved_and_cold": starved_and_cold,
 }
 BEYOND_THE_BOUND = {"starved_holder", "starved_50m", "starved_20m", "starved_and_cold"}
-"""These have no target, because docs/reference/allowances.md exempts a mirror that gets so little CPU."""
+"""These have no target, because docs/internals/exceptions.md exempts a mirror that gets so little CPU."""
 
 
 @contextmanager

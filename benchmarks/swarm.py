@@ -53,7 +53,7 @@ def report(bench: Bench, results: Sequence[Result], *, is_measured: bool) -> Non
         any(ours > time_bound(theirs) for ours, theirs in zip(seconds, baseline, strict=True))
         for _, baseline, seconds, _ in results
     ]
-    # One of the clusters has two slow nodes, which docs/reference/allowances.md exempts from the bound.
+    # One of the clusters has two slow nodes, which docs/internals/exceptions.md exempts from the bound.
     bench.at_most("clusters with a node over twice its time plus 3 s", sum(over_bound), 1)
     share = sum(ratio > 1.25 for ratio in with_grace) / len(results)
     bench.at_most("share of clusters with a node over 1.25 times plus 1 s", share, 0.15)

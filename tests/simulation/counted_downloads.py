@@ -34,7 +34,7 @@ def judge_counted_downloads(verdict):
 
 
 def _loses_its_cache(verdict, position):
-    """See "A running pull loses a cache that leaves hosts.toml" in docs/reference/allowances.md."""
+    """See "A running pull loses a cache that leaves hosts.toml" in docs/internals/exceptions.md."""
     pull, ended_at = verdict.scenario.events[position], verdict.mirrored.pulls[position][-1].ended_at
     removals = verdict.scenario.all(RemoveCache)
     return any(one.registry == pull.registry and pull.at <= one.at <= ended_at for one in removals)

@@ -1,6 +1,6 @@
 """The causes for which the oracle excuses a pull.
 
-Each has a heading in docs/reference/allowances.md or docs/internals/exceptions.md.
+Each has a heading in docs/internals/exceptions.md.
 """
 
 HEADINGS = {

@@ -1,6 +1,6 @@
 """Holds a pull to the bound: twice its time without mirrors, plus 3 s.
 
-Each exception in docs/reference/allowances.md excuses only the seconds that its cause has taken.
+Each exception in docs/internals/exceptions.md excuses only the seconds that its cause has taken.
 """
 
 import math

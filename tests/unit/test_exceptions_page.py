@@ -10,14 +10,12 @@ from simulation.verdict import EXCEPTED, Finding
 from twin.exceptions import EXCEPTIONS, QUEUE_EXCEPTIONS
 
 ROOT = Path(__file__).parents[2]
-PAGES = "".join(
-    (ROOT / name).read_text() for name in ("docs/internals/exceptions.md", "docs/reference/allowances.md")
-)
-ENTRIES = dict(re.findall(r"^### (.+?)\n(.*?)(?=^#|\Z)", PAGES, re.MULTILINE | re.DOTALL))
+PAGE = (ROOT / "docs/internals/exceptions.md").read_text()
+ENTRIES = dict(re.findall(r"^### (.+?)\n(.*?)(?=^#|\Z)", PAGE, re.MULTILINE | re.DOTALL))
 BOUND = "at most twice as long as with no mirror, plus 3 s"
 
 
-def test_the_pages_have_each_exception_of_both_oracles():
+def test_the_page_has_each_exception_of_both_oracles():
     assert {*EXCEPTIONS, *QUEUE_EXCEPTIONS, *HEADINGS.values()} - ENTRIES.keys() == set()
 
 
