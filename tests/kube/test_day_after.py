@@ -30,7 +30,7 @@ def test_a_bundle_leaves_the_pod(cluster, release):
 
 def test_with_the_nodes_cas_a_repository_counts_as_public(cluster, release):
     values = cluster.directory / "ca.yaml"
-    values.write_text(code_block("docs/tasks/network.md", "name: node-ca", language="yaml"))
+    values.write_text(code_block("docs/installation.md", "name: node-ca", language="yaml"))
     release.begin_upgrade("updateStrategy.rollingUpdate.maxUnavailable=100%", file=values)
     release.wait_ready(len(cluster.nodes))
     saved = cluster.server.machine.path(Path("/var/lib/spegel-gossip/facts.json"))

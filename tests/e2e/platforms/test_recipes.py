@@ -135,7 +135,7 @@ def test_a_proxy_cache_with_a_private_ca_sends_one_copy(lab, boot, tmp_path):
     hosts = code_block("docs/tasks/proxy-cache.md", "override_path", language="toml")
     files = {f"{CERTS}/origin.test/hosts.toml": hosts.replace("harbor.example.com", HOST)}
     values = tmp_path / "values.yaml"
-    values.write_text(code_block("docs/tasks/network.md", "node-ca", language="yaml"))
+    values.write_text(code_block("docs/installation.md", "node-ca", language="yaml"))
     first, second = nodes = boot(replace(default_chart(files=files), shipped=str(values)), count=2)
     for node in nodes:
         node.image_has_lab_ca = False

@@ -103,6 +103,33 @@ def test_a_public_image_has_cover_although_the_pod_lacks_the_ca(lab, boot, place
     assert pull(puller, private, LOGIN).image_id is None
 
 
+@pytest.mark.matrix
+@pytest.mark.parametrize("policy", ["login", "fallback"])
+def test_a_private_image_is_shared_and_covered_although_the_pod_lacks_the_ca(lab, boot, policy):
+    """docs/installation.md#a-private-ca promises this."""
+    lab.registry.start(is_private=True)
+    _, puller = nodes = boot(default_chart(), count=2)
+    for node in nodes:
+        node.image_has_lab_ca = False
+    start(lab, nodes, f"--resolve-policy=.={policy}")
+    shared, _ = hold(lab, nodes, "team/shared", LOGIN)
+    covered, covered_id = hold(lab, nodes, "team/covered", LOGIN)
+    lab.registry.forget()
+
+    assert pull(puller, shared, LOGIN).error == ""
+    assert not any(one.is_blob for one in lab.registry.requests())
+    assert [node.problems() for node in nodes] == [[], []]
+    if policy == "login":
+        wait_until(lambda: has_saved(nodes[0], "granted"), what="the secret's grant")
+
+    lab.registry.stop()
+
+    if (outcome := pull(puller, covered, LOGIN)).error:
+        back_off()
+        outcome = pull(puller, covered, LOGIN)
+    assert outcome.image_id == covered_id, outcome.error
+
+
 def test_a_failed_pull_shows_the_registrys_error_or_advice(lab, boot):
     lab.registry.start(is_private=True)
     (node,) = boot(default_chart(), count=1)
