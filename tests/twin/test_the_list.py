@@ -1,4 +1,4 @@
-"""docs/before-production.md lists everything that a default mirror does, and nothing that it does not do.
+"""docs/reference/actions.md lists everything that a default mirror does, and nothing that it does not do.
 
 To add an action to the product, add its row to the page, its pattern to `ROWS`, and its cause to `day.py`.
 """
@@ -14,7 +14,7 @@ from lab.cluster import missing_for_lab
 from lab.containerd import NEWEST, ContainerdMissingError
 from twin.day import Day
 
-PAGE = Path(__file__).parents[2] / "docs/before-production.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/actions.md"
 
 _MANIFEST, _BLOB = "/v2/REPOSITORY/manifests/(TAG|DIGEST)", "/v2/REPOSITORY/blobs/DIGEST"
 _STATE_FILE = r"(\w+\.json(\.\d+\.tmp)?|(admin|page)\.sock)"
@@ -90,8 +90,7 @@ OWN_WORK = "|".join(
 
 def rows_of(text):
     """Return each table row's cells, by the bold words with which it begins."""
-    tables = text.partition("## Everything that it does")[2].partition("\n## ")[0]
-    rows = [line.strip("| ").split(" | ") for line in tables.splitlines() if line.startswith("| ")]
+    rows = [line.strip("| ").split(" | ") for line in text.splitlines() if line.startswith("| ")]
     return {re.match(r"\*\*(.+?)[,:]?\*\*", row[0])[1]: row for row in rows if row[0] != "action"}
 
 
