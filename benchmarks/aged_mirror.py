@@ -227,10 +227,11 @@ class Ageing:
     def _pull_and_remove(self, image: Image, content: bytes, now: float) -> None:
         ledger, name, root = self._parts.ledger, image.name, image.root.digest
         ledger.requested(ManifestRequest(name.registry, name.repository, name.tag_name), now, is_head=True)
+        manifests = Manifests(store=self._parts.store, fetcher=self._parts.fetcher)
         for blob in image.blobs:
             kind = ManifestRequest if blob is image.root else BlobRequest
             ledger.requested(request := kind(name.registry, name.repository, blob.digest), now, is_head=False)
-            self._parts.resolver.blobs.admit(request.name, blob.digest, is_head=False)
+            self._parts.resolver.admit_blob(request.name, blob.digest, manifests, is_head=False)
             relay = ledger.open_relay(blob.digest, 0, blob.size)
             for peer in PEERS:
                 ledger.downloads.received(blob.digest, peer, blob.size // 2 + 1, now, is_partial=False)

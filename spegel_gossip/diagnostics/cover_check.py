@@ -12,6 +12,8 @@ from spegel_gossip.diagnostics.cover import CoverGap, CoverState, outage_finding
 from spegel_gossip.diagnostics.cover_remedies import PolicySettings, import_remedy, remedy_for
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.oci.resolve_policy import ResolvePolicy
+from spegel_gossip.resolving.config import RegistryConfig
+from spegel_gossip.resolving.report import RegistryReporter
 from spegel_gossip.resolving.resolver import Resolver
 from spegel_gossip.util.findings import RECHECK_TIMEOUT, Check, Finding, Level, format_count, format_names
 
@@ -26,12 +28,21 @@ _NOT_COUNTED: Final = Check.COVER.ok(
 class CoverCheck:
     """Lists the images for `doctor`, and otherwise only while the list could lead to a warning."""
 
-    def __init__(self, inventory: ImageInventory, resolver: Resolver, has_outage: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        inventory: ImageInventory,
+        resolver: Resolver,
+        report: RegistryReporter,
+        config: RegistryConfig,
+        has_outage: Callable[[], bool],
+    ) -> None:
         """`has_outage` tells whether any registry fails, or has a declared outage."""
         self._inventory = inventory
         self._resolver = resolver
+        self._report = report
+        self._config = config
         self._has_outage = has_outage
-        rules = resolver.config.resolve_policies.rules
+        rules = config.resolve_policies.rules
         self._checks_logins = any(policy is ResolvePolicy.LOGIN for _, policy in rules)
         self._used: dict[Reference, CoverGap] | None = None
         self._without_login: list[Reference] = []
@@ -66,8 +77,8 @@ class CoverCheck:
             self._is_due.set()
         used = self._used or {}
         examples = {name.registry: name for name in used}
-        down = {registry for registry, name in examples.items() if self._resolver.report.is_out(name)}
-        settings = self._resolver.config
+        down = {registry for registry, name in examples.items() if self._report.is_out(name)}
+        settings = self._config
         found = [
             *outage_findings(used, down, lambda name: remedy_for(used[name], name, settings)),
             *_login_finding(self._without_login, settings),

@@ -26,7 +26,9 @@ from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.oci.resolve_policy import ResolvePolicy
 from spegel_gossip.probes.results import Contact, ProbeOutcome, ProbeResult
+from spegel_gossip.resolving.catalog import Catalog
 from spegel_gossip.resolving.choice import Chooser
+from spegel_gossip.resolving.config import RegistryConfig
 from spegel_gossip.resolving.decision import (
     Situation,
     registry_state,
@@ -37,6 +39,7 @@ from spegel_gossip.resolving.outages.access import Access
 from spegel_gossip.resolving.outages.contacts import ContactHistory
 from spegel_gossip.resolving.prediction import Predictor
 from spegel_gossip.resolving.resolver import Resolver
+from spegel_gossip.resolving.upstreams import Upstreams
 
 FORECAST_TIMEOUT: Final = 1.0
 """Seconds that `CoverForecaster.forecast` may spend on images that have changed. The next call goes on."""
@@ -112,10 +115,19 @@ class _Remembered:
 
 class CoverForecaster:
     def __init__(
-        self, resolver: Resolver, *, is_paused: Callable[[], bool], serves_layout: bool = False
+        self,
+        resolver: Resolver,
+        catalog: Catalog,
+        upstreams: Upstreams,
+        config: RegistryConfig,
+        *,
+        is_paused: Callable[[], bool],
+        serves_layout: bool = False,
     ) -> None:
         self._resolver = resolver
-        self._upstreams = resolver.upstreams
+        self._catalog = catalog
+        self._upstreams = upstreams
+        self._config = config
         self._is_paused = is_paused
         self._serves_layout = serves_layout
         self._remembered: dict[HeldImage, _Remembered] = {}
@@ -139,12 +151,12 @@ class CoverForecaster:
             if not self._resolver.has_published(image.name, image.digest):
                 forecasts.append(Forecast(CoverGap.UNASSESSED if image.is_copy else CoverGap.PUBLISHING))
                 continue
-            is_complete = image.name.tag_name in self._resolver.catalog.store.tags()
+            is_complete = image.name.tag_name in self._catalog.store.tags()
             inputs, known = _Inputs(image, hosts[image.name.registry], is_complete), remembered.get(image)
             if known is None or known.inputs != inputs or not known.facts.is_current:
                 if trio.current_time() >= deadline:
                     return None
-                facts = _LocalFacts(self._resolver.catalog.facts)
+                facts = _LocalFacts(self._catalog.facts)
                 forecast = await self._in_declared_outage(inputs, cast("Facts", facts))
                 known = remembered[image] = _Remembered(inputs, facts, forecast)
             forecasts.append(self._as_of_now(image, known.forecast, unreached))
@@ -154,7 +166,7 @@ class CoverForecaster:
         """Return whether a pod's retry would take a refused connection for an outage."""
         probes = self._upstreams.probes
         latest = probes.latest_result(registry)
-        facts = cast("Facts", _LocalFacts(self._resolver.catalog.facts))
+        facts = cast("Facts", _LocalFacts(self._catalog.facts))
         retry = Situation(
             policy=ResolvePolicy.FALLBACK,
             origin=Origin.PULLED,
@@ -187,14 +199,14 @@ class CoverForecaster:
         if for_pods.gap is CoverGap.UNOFFERED:
             return for_pods
         tag = name.tag_name
-        if tag is not None and not self._resolver.config.tag_policies.policy_of(tag).accepts(0, math.inf):
+        if tag is not None and not self._config.tag_policies.policy_of(tag).accepts(0, math.inf):
             return Forecast(CoverGap.LAYOUT_TAG if for_pods.gap.state.is_uncovered else CoverGap.PODS_ONLY)
         return Forecast(CoverGap.LAYOUT_ONLY) if for_pods.gap.state.is_uncovered else for_pods
 
     async def _in_declared_outage(self, inputs: _Inputs, facts: Facts) -> Forecast:
-        resolver, name = self._resolver, inputs.image.name
+        name = inputs.image.name
         catalog = replace(
-            resolver.catalog, facts=facts, router=cast("Router", _NoPeers()), wall_clock=lambda: _MUCH_LATER
+            self._catalog, facts=facts, router=cast("Router", _NoPeers()), wall_clock=lambda: _MUCH_LATER
         )
 
         async def endpoints_of(_registry: str) -> Sequence[RegistryEndpoint]:
@@ -202,7 +214,7 @@ class CoverForecaster:
 
         access = Access(facts, endpoints_of, asks_peers=False)
         entitlements = Entitlements(access, Grants(facts, catalog.cluster_ms))
-        predictor = Predictor(Chooser(catalog, access, resolver.config), entitlements)
+        predictor = Predictor(Chooser(catalog, access, self._config), entitlements)
         prediction = await predictor.predict(name, _in_outage)
         if (reason := prediction.decision.reason) is not None:
             gap = _GAPS.get(reason, CoverGap.UNOFFERED)
@@ -211,7 +223,7 @@ class CoverForecaster:
             return Forecast(gap)
         if any([await predictor.is_blocked(name, manifest) for manifest in inputs.image.manifests]):
             return Forecast(CoverGap.BLOCKED)
-        guests = Guests(self._upstreams, catalog, resolver.config, _lacks_key, access=access)
+        guests = Guests(self._upstreams, catalog, self._config, _lacks_key, access=access)
         return Forecast(
             CoverGap.KNOWN_LOGINS if prediction.needs_login else CoverGap.NO_GAP,
             needs_outage=prediction.decision.action is Action.SERVE_OUTAGE,

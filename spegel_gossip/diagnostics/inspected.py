@@ -13,6 +13,8 @@ from spegel_gossip.membership.clock import ClusterClock
 from spegel_gossip.membership.declarations.driver import Declarations
 from spegel_gossip.membership.gossip.driver import Gossip
 from spegel_gossip.resolving.catalog import Catalog
+from spegel_gossip.resolving.config import RegistryConfig
+from spegel_gossip.resolving.prediction import Predictor
 from spegel_gossip.resolving.report import RegistryReporter
 from spegel_gossip.resolving.resolver import Resolver
 from spegel_gossip.resolving.upstreams import Upstreams
@@ -35,6 +37,8 @@ class InspectedParts:
     lookup: Lookup
     registry: RegistryServer
     resolver: Resolver
+    registry_config: RegistryConfig
+    predictor: Predictor
     catalog: Catalog
     upstreams: Upstreams
     registry_report: RegistryReporter

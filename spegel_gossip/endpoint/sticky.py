@@ -30,9 +30,11 @@ from spegel_gossip.oci.resolve_policy import ResolvePolicy
 from spegel_gossip.oci.walk import walk
 from spegel_gossip.oci.wholeness import MAX_MANIFESTS_VISITED
 from spegel_gossip.probes.results import ProbeOutcome
+from spegel_gossip.resolving.catalog import Catalog
 from spegel_gossip.resolving.config import RegistryConfig
 from spegel_gossip.resolving.decision import effective_policy
 from spegel_gossip.resolving.resolver import Resolver
+from spegel_gossip.resolving.upstreams import Upstreams
 from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.concurrency import map_concurrently
 
@@ -52,7 +54,12 @@ MAX_TRACKED: Final = 4_096
 
 
 class StickyPulls:
-    def __init__(self, config: RegistryConfig) -> None:
+    def __init__(
+        self, resolver: Resolver, catalog: Catalog, upstreams: Upstreams, config: RegistryConfig
+    ) -> None:
+        self._resolver = resolver
+        self._catalog = catalog
+        self._upstreams = upstreams
         self._config = config
         self._promised_until: BoundedTable[Reference, float] = BoundedTable(MAX_TRACKED)
         self._failed_until: BoundedTable[Digest, float] = BoundedTable(MAX_TRACKED)
@@ -61,7 +68,6 @@ class StickyPulls:
         self,
         name: Reference,
         client: Client,
-        resolver: Resolver,
         by_tag_policy: Callable[[], Awaitable[tuple[VerifiedManifest, str]]],
         *,
         manifests: Manifests,
@@ -69,7 +75,7 @@ class StickyPulls:
     ) -> tuple[VerifiedManifest, str]:
         """Return a name's manifest, and why it is served. `by_tag_policy` resolves it as for any program."""
         # The request names no platform. Assume this node's only if a retry can correct the guess.
-        platform = None if client is Client.STICKY_NO_RETRY else resolver.catalog.platform
+        platform = None if client is Client.STICKY_NO_RETRY else self._catalog.platform
 
         async def load(digest: Digest) -> VerifiedManifest:
             manifest = await manifests.get(digest, may_lease=False)
@@ -78,7 +84,7 @@ class StickyPulls:
 
         if name.digest is not None and trio.current_time() < self._promised_until.get(name, -math.inf):
             with suppress(RoutingError, DeferredToRegistryError):
-                if not resolver.handles(name) or await resolver.scope.allows(name, name.digest):
+                if not self._resolver.handles(name) or await self._catalog.scope.allows(name, name.digest):
                     why = "the manifest belongs to an image index that the mirror just served"
                     return await load(name.digest), why
             self.record_failure(name.digest)
@@ -90,10 +96,57 @@ class StickyPulls:
         elif effective_policy(name, self._config) is ResolvePolicy.REGISTRY:
             raise DeferredToRegistryError(DeclineReason.ONLY_THE_REGISTRY)
         else:
-            manifest, why = await _resolve_if_public(name, resolver, load)
+            manifest, why = await self._resolve_if_public(name, load)
         if not is_unqualified:
             self._promise(name, manifest)
         return manifest, why
+
+    async def _resolve_if_public(
+        self, name: Reference, load: Callable[[Digest], Awaitable[VerifiedManifest]]
+    ) -> tuple[VerifiedManifest, str]:
+        """Serve what the registry returns to a probe, or in an outage what it has returned before.
+
+        If the probe and the latest pull disagree, either may be outdated, so the registry must decide.
+        """
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._upstreams.refresh, name.registry)
+            known = await self._catalog.find(name)
+        began_at = trio.current_time()
+        probe = await self._upstreams.probe(name)
+
+        async def load_in_scope(digest: Digest) -> VerifiedManifest:
+            if not await self._catalog.scope.allows(name, digest):
+                raise ForeignManifestError(pinned(name, digest))
+            return await load(digest)
+
+        if probe.shows_public_repository and (digest := name.digest or probe.digest):
+            if known and known[0].digest != digest:
+                self._catalog.contradict(name, digest, known)
+                raise DeferredToRegistryError(DeclineReason.CONTRADICTED)
+            manifest = await load_in_scope(digest)
+            await self._require_unsigned(name, manifest)
+            return manifest, "the registry confirmed this public image"
+        if known and (
+            served := await self._resolver.cover_only_attempt(name, known[0], load_in_scope, probe, began_at)
+        ):
+            return served
+        raise DeferredToRegistryError(DeclineReason.NOT_PUBLIC, probe.detail)
+
+    async def _require_unsigned(self, name: Reference, manifest: VerifiedManifest) -> None:
+        """Leave an image to the registry unless the registry says that it has no cosign signature."""
+        entries = parse_manifest_untrusted(manifest.content).manifests[:MAX_MANIFESTS_VISITED]
+        outcomes: set[ProbeOutcome] = set()
+
+        async def look_up(digest: Digest) -> None:
+            if digest == manifest.digest or await self._catalog.scope.allows(name, digest):
+                signature = Reference(name.registry, name.repository, f"{digest}.sig".replace(":", "-"), None)
+                outcomes.add((await self._upstreams.probe(signature)).outcome)
+
+        async with trio.open_nursery() as nursery:
+            for digest in {manifest.digest, *(entry.descriptor.digest for entry in entries)}:
+                nursery.start_soon(look_up, digest)
+        if outcomes != {ProbeOutcome.NOT_FOUND}:
+            raise DeferredToRegistryError(DeclineReason.MAY_BE_SIGNED)
 
     def _promise(self, name: Reference, manifest: VerifiedManifest) -> None:
         for entry in parse_manifest_untrusted(manifest.content).manifests:
@@ -143,55 +196,6 @@ class StickyPulls:
             if not visit.manifest.manifests:
                 blobs.update(part.digest for part in visit.manifest.children)
         return blobs
-
-
-async def _resolve_if_public(
-    name: Reference, resolver: Resolver, load: Callable[[Digest], Awaitable[VerifiedManifest]]
-) -> tuple[VerifiedManifest, str]:
-    """Serve what the registry returns to a probe, or in an outage what it has returned before.
-
-    If the probe and the latest pull disagree, either may be outdated, so the client must ask the registry.
-    """
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(resolver.upstreams.refresh, name.registry)
-        known = await resolver.catalog.find(name)
-    began_at = trio.current_time()
-    probe = await resolver.upstreams.probe(name)
-
-    async def load_in_scope(digest: Digest) -> VerifiedManifest:
-        if not await resolver.scope.allows(name, digest):
-            raise ForeignManifestError(pinned(name, digest))
-        return await load(digest)
-
-    if probe.shows_public_repository and (digest := name.digest or probe.digest):
-        if known and known[0].digest != digest:
-            resolver.catalog.contradict(name, digest, known)
-            raise DeferredToRegistryError(DeclineReason.CONTRADICTED)
-        manifest = await load_in_scope(digest)
-        await _require_unsigned(name, manifest, resolver)
-        return manifest, "the registry confirmed this public image"
-    if known and (
-        served := await resolver.cover_only_attempt(name, known[0], load_in_scope, probe, began_at)
-    ):
-        return served
-    raise DeferredToRegistryError(DeclineReason.NOT_PUBLIC, probe.detail)
-
-
-async def _require_unsigned(name: Reference, manifest: VerifiedManifest, resolver: Resolver) -> None:
-    """Leave an image to the registry unless the registry says that it has no cosign signature."""
-    entries = parse_manifest_untrusted(manifest.content).manifests[:MAX_MANIFESTS_VISITED]
-    outcomes: set[ProbeOutcome] = set()
-
-    async def look_up(digest: Digest) -> None:
-        if digest == manifest.digest or await resolver.scope.allows(name, digest):
-            signature = Reference(name.registry, name.repository, f"{digest}.sig".replace(":", "-"), None)
-            outcomes.add((await resolver.upstreams.probe(signature)).outcome)
-
-    async with trio.open_nursery() as nursery:
-        for digest in {manifest.digest, *(entry.descriptor.digest for entry in entries)}:
-            nursery.start_soon(look_up, digest)
-    if outcomes != {ProbeOutcome.NOT_FOUND}:
-        raise DeferredToRegistryError(DeclineReason.MAY_BE_SIGNED)
 
 
 def _matches_platform(entry: IndexEntry, platform: Platform | None) -> bool:

@@ -49,7 +49,12 @@ class Reporter:
     def __init__(self, parts: Parts, spares: Callable[[], Iterable[Image]]) -> None:
         self._parts = parts
         forecaster = CoverForecaster(
-            parts.resolver, is_paused=parts.declarations.is_paused, serves_layout=parts.containerd is None
+            parts.resolver,
+            parts.catalog,
+            parts.upstreams,
+            parts.registry_config,
+            is_paused=parts.declarations.is_paused,
+            serves_layout=parts.containerd is None,
         )
         self.inventory = ImageInventory(
             parts.store,

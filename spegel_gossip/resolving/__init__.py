@@ -33,6 +33,7 @@ testpull/     has containerd confirm an outage
 
 The modules that support those steps:
 
+parts         builds the resolver and what it shares
 config        the policies, and the default registry
 catalog       looks up images by name, and knows whether each image was pulled or imported
 candidates    ranks the images that a name could mean

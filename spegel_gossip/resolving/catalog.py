@@ -59,6 +59,9 @@ class Catalog:
         self.scope = ManifestScope(self.facts)
         self.started_at = self.wall_clock()
 
+    def unix_ms(self) -> int:
+        return int(self.wall_clock() * 1000)
+
     def cluster_ms(self, local_time: float | None = None) -> int:
         """Convert a Unix time on this node's clock, by default the present, to the cluster's clock."""
         return int(1000 * ((self.wall_clock() if local_time is None else local_time) + self.clock_offset()))

@@ -64,7 +64,6 @@ from spegel_gossip.resolving.local_images import LocalImages
 from spegel_gossip.resolving.new_logins import NewLogins
 from spegel_gossip.resolving.outages.witnesses import AskWitnesses
 from spegel_gossip.resolving.prediction import Predictor
-from spegel_gossip.resolving.report import RegistryReporter
 from spegel_gossip.resolving.requested import RequestedBlobs
 from spegel_gossip.resolving.upstreams import Upstreams
 
@@ -86,10 +85,6 @@ class Preview:
     """Whether the latest pull of the image lacked the entitlement or the policy that it needs."""
 
 
-async def _no_witnesses(_name: Reference, _digest: Digest) -> Sequence[Digest | None]:
-    return ()
-
-
 class Resolver:
     """Decides whether the upstream registry or the cluster resolves an image name to a digest.
 
@@ -101,39 +96,33 @@ class Resolver:
         *,
         catalog: Catalog,
         upstreams: Upstreams,
-        ask_witnesses: AskWitnesses = _no_witnesses,
+        chooser: Chooser,
+        predictor: Predictor,
+        entitlements: Entitlements,
+        grants: Grants,
+        attempts: Attempts,
+        requested: RequestedBlobs,
+        ask_witnesses: AskWitnesses,
         filters: ContentFilter,
         config: RegistryConfig,
     ) -> None:
-        """`catalog` knows the cluster's images, and `upstreams` the state of the registries."""
-        self.catalog = catalog
-        self.scope = catalog.scope
-        self.upstreams = upstreams
+        self._catalog = catalog
+        self._upstreams = upstreams
+        self._chooser = chooser
+        self._predictor = predictor
+        self._entitlements = entitlements
+        self._grants = grants
+        self._attempts = attempts
+        self._requested = requested
         self._ask_witnesses = ask_witnesses
+        self._filters = filters
+        self._config = config
         self._store = catalog.store
         self._probes = upstreams.probes
         self._logins = upstreams.probes.logins
-        self._filters = filters
-        self.config = config
-        self._attempts = Attempts(
-            sees_manifests=catalog.pull_sources is not None,
-            is_writing=lambda digest: digest in self._store.partials(),
-        )
-        self.report = RegistryReporter(self._probes, self.upstreams, self._attempts, self._unix_ms)
-        self._chooser = Chooser(catalog, upstreams.probes.access, config, upstreams.refresh)
-        self.blobs = RequestedBlobs(
-            attempts=self._attempts,
-            send_probe=self._probes.raw_probe,
-            filters=filters,
-            config=config,
-            unix_ms=self._unix_ms,
-        )
-        self.grants = Grants(catalog.facts, catalog.cluster_ms)
-        self._entitlements = Entitlements(upstreams.probes.access, self.grants)
-        self.predictor = Predictor(self._chooser, self._entitlements)
-        self._new_logins = NewLogins(self._probes, self.grants)
+        self._new_logins = NewLogins(self._probes, grants)
         self._local = LocalImages(
-            self.catalog, self.upstreams, self._attempts, self._new_logins, filters=filters, config=config
+            catalog, upstreams, attempts, self._new_logins, filters=filters, config=config
         )
 
     async def resolve(
@@ -154,19 +143,19 @@ class Resolver:
             DeferredToRegistryError: the upstream registry must resolve the name.
             RegistryDownError: the same, but a probe has failed, and its error explains a failed pull.
         """
-        policy = effective_policy(name, self.config)
+        policy = effective_policy(name, self._config)
         began_at = trio.current_time()
         if login:
             login = await self.effective_login(name, login)
-        failed = self._attempts.take_failed(name, self._unix_ms(), login.key if login else None)
+        failed = self._attempts.take_failed(name, self._catalog.unix_ms(), login.key if login else None)
 
         choice = await self._chooser.choose(name)
         self._chooser.count_refusal(name, choice)
         candidate = choice.candidate
         if login and candidate:
-            self.grants.used(pinned(name, candidate.digest), login)
+            self._grants.used(pinned(name, candidate.digest), login)
         if is_held := covers_outages(policy) and _is_pulled(name, next(iter(choice.known), None)):
-            self.upstreams.note_pulled_image(name)
+            self._upstreams.note_pulled_image(name)
 
         situation, decision, manifest = await self._assess(
             name,
@@ -195,11 +184,11 @@ class Resolver:
 
     async def record_download(self, name: Reference, digest: Digest, login: LoginIdentity | None) -> None:
         """Record that the runtime requests a manifest by digest, and so has resolved an image name."""
-        self.blobs.manifest_requested(name, digest)
-        if login is None or self.blobs.lacks_registry(digest):
+        self._requested.manifest_requested(name, digest)
+        if login is None or self._requested.lacks_registry(digest):
             return
         effective = await self.effective_login(name, login)
-        self.grants.requested(name, effective)
+        self._grants.requested(name, effective)
         self._new_logins.download_requested(name, effective)
 
     async def fetch_manifest(
@@ -212,14 +201,27 @@ class Resolver:
             RoutingError: no node holds the manifest at all.
         """
         manifest = await manifests.get(digest, may_lease=True)
-        for pull in self.blobs.cluster_pulls(digest):
+        for pull in self._requested.cluster_pulls(digest):
             pull.digests.update(manifest.children)
         if not self.handles(name):
             return manifest
-        with trio.move_on_after(math.inf if self.blobs.lacks_registry(digest) else SCOPE_TIMEOUT):
-            if await self.scope.allows_with_retries(name, digest):
+        with trio.move_on_after(math.inf if self._requested.lacks_registry(digest) else SCOPE_TIMEOUT):
+            if await self._catalog.scope.allows_with_retries(name, digest):
                 return manifest
         raise ForeignManifestError(name)
+
+    def admit_blob(
+        self, name: Reference, digest: Digest, manifests: ManifestSource, *, is_head: bool
+    ) -> Callable[[], Awaitable[None]] | None:
+        """Record the runtime's request for a blob. Return a check to run if the blob may be a manifest.
+
+        Raises:
+            DeferredToRegistryError: containerd could use the response to resolve a name.
+        """
+        self._requested.admit(name, digest, is_head=is_head)
+        if not self.handles(name):
+            return None
+        return partial(self._catalog.scope.guard_blob, name, digest, manifests)
 
     async def cover_only_attempt(
         self,
@@ -234,7 +236,7 @@ class Resolver:
         `probe` is the result of a probe for `name`.
         """
         policy, is_public_repository = (
-            effective_policy(name, self.config),
+            effective_policy(name, self._config),
             await self._probes.access.is_public_repository(name),
         )
         if candidate.contradicted_at_ms or not names.covers_only_attempt(
@@ -255,45 +257,47 @@ class Resolver:
     async def record_other_pull(self, name: Reference, served: Candidate | None) -> None:
         """Record the response to a program that pulls a tag into this node's image layout."""
         if served is None:
-            self._defer(name, await self.catalog.find(name), _NOT_ASSESSED)
+            self._defer(name, await self._catalog.find(name), _NOT_ASSESSED)
         elif served.confirmed_at_ms:
-            self.catalog.confirm(name, served.digest, served.confirmed_at_ms)
+            self._catalog.confirm(name, served.digest, served.confirmed_at_ms)
 
     async def preview(self, name: Reference) -> Preview:
         """Predict the result of `resolve` from the latest evidence, without contacting the registry."""
-        now_ms = self._unix_ms()
+        now_ms = self._catalog.unix_ms()
         latest = next(reversed(self._attempts.unfinished(name, now_ms)), None)
         failed = self._attempts.failed(name, now_ms, latest.login if latest else None)
         was_refused = latest is not None and latest.cover in {Cover.NO_GRANT, Cover.IMPORT}
-        prediction = await self.predictor.predict(
+        prediction = await self._predictor.predict(
             name,
-            lambda situation: self.upstreams.assume(name, self._with_history(name, situation, failed)),
+            lambda situation: self._upstreams.assume(name, self._with_history(name, situation, failed)),
             has_known_login=not was_refused,
         )
         choice, situation, decision = prediction.choice, prediction.situation, prediction.decision
         if latest is not None and latest.cover is Cover.CONTRADICTED and not situation.is_declared_down:
             decision = choice.explain(NameDecision(Action.DEFER, DeclineReason.CONTRADICTED))
-        known = choice.known or await self.catalog.find(name)
+        known = choice.known or await self._catalog.find(name)
         return Preview(choice.candidate or next(iter(known), None), situation, decision, was_refused)
 
     def handles(self, name: Reference) -> bool:
         """Return whether the registry checks credentials for a name, so that manifests must stay in scope."""
-        return effective_policy(name, self.config) is not ResolvePolicy.CLUSTER
+        return effective_policy(name, self._config) is not ResolvePolicy.CLUSTER
 
     def download_cover(self, name: Reference) -> DownloadCover:
         pulls = name, *self.names_at_registry(name)
-        return names.download_cover({effective_policy(one, self.config) for one in pulls})
+        return names.download_cover({effective_policy(one, self._config) for one in pulls})
 
     def is_resolved_by_choice(self, digest: Digest) -> bool:
         """Return whether a manifest belongs to a pull that the cluster resolves even without an outage."""
-        return any(not self.handles(pull.name) for pull in self.blobs.cluster_pulls(digest))
+        return any(not self.handles(pull.name) for pull in self._requested.cluster_pulls(digest))
 
     def names_at_registry(self, name: Reference) -> list[Reference]:
         """Return the names of the pulls that a manifest's download may belong to, the latest first."""
-        return self._attempts.names_at_registry(name, self._unix_ms())
+        return self._attempts.names_at_registry(name, self._catalog.unix_ms())
 
     def checks_login(self, name: Reference) -> bool:
-        return effective_policy(name, self.config) is ResolvePolicy.LOGIN and self._filters.allows_image(name)
+        return effective_policy(name, self._config) is ResolvePolicy.LOGIN and self._filters.allows_image(
+            name
+        )
 
     def has_published(self, name: Reference, digest: Digest) -> bool:
         """Return whether this node has told the cluster about an image, and follows the facts about it."""
@@ -309,29 +313,26 @@ class Resolver:
         Those are this node's imports and copies of imports, and the imports of pulls that have failed here.
         """
         found = {name: is_copy for name, is_copy in self._local.imports().items() if self._needs_policy(name)}
-        return found | dict.fromkeys(self._attempts.failed_imports(self._unix_ms()), True)
+        return found | dict.fromkeys(self._attempts.failed_imports(self._catalog.unix_ms()), True)
 
     def _needs_policy(self, name: Reference) -> bool:
-        policy = effective_policy(name, self.config)
+        policy = effective_policy(name, self._config)
         return covers_outages(policy) and not names.shares_import(policy, name)
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._probes.run)
-            nursery.start_soon(self.grants.run)
+            nursery.start_soon(self._grants.run)
             await self._local.run()
 
     async def on_content(self, event: ContentEvent) -> None:
-        self.grants.on_content(event)
+        self._grants.on_content(event)
         await self._local.on_content(event)
 
     @property
     def is_publishing(self) -> bool:
         """Whether images that existed at startup are still being published."""
         return self._local.is_publishing
-
-    def _unix_ms(self) -> int:
-        return int(self.catalog.wall_clock() * 1000)
 
     def _situation(
         self, name: Reference, candidate: Candidate | None, failed: PullAttempt | None
@@ -340,7 +341,7 @@ class Resolver:
         return self._with_history(name, self._chooser.situation(name, candidate), failed)
 
     def _with_history(self, name: Reference, situation: Situation, failed: PullAttempt | None) -> Situation:
-        now_ms = self._unix_ms()
+        now_ms = self._catalog.unix_ms()
         situation = replace(
             situation,
             failed_ago=(now_ms - failed.decided_at_ms) / 1000 if failed else None,
@@ -348,11 +349,11 @@ class Resolver:
             is_under_way=any(self._is_under_way(one) for one in self._attempts.unfinished(name, now_ms)),
             is_suspect=self._attempts.has_latest_failed(name.registry, now_ms),
         )
-        return self.upstreams.recall(name, situation) if covers_outages(situation.policy) else situation
+        return self._upstreams.recall(name, situation) if covers_outages(situation.policy) else situation
 
     def _is_under_way(self, attempt: PullAttempt) -> bool:
         """Return whether the registry has resolved an attempt, and has not failed to send its manifest."""
-        is_new = self._unix_ms() - attempt.decided_at_ms < RETRY_AFTER * 1000
+        is_new = self._catalog.unix_ms() - attempt.decided_at_ms < RETRY_AFTER * 1000
         has_manifest = any(digest in self._store.blobs() for digest in attempt.digests)
         return attempt.is_resolved and (is_new or has_manifest)
 
@@ -388,7 +389,7 @@ class Resolver:
             )
             return names.is_contradicted(candidate.digest, responses, rests_on_guests=rests_on_guests)
 
-        situation, decision = await self.upstreams.assess(
+        situation, decision = await self._upstreams.assess(
             name,
             situation,
             began_at=began_at,
@@ -413,11 +414,11 @@ class Resolver:
         """Return the login whose failure would let the cluster serve a pull, or `NO_LOGIN`."""
         if candidate is None:
             return NO_LOGIN
-        image, policy = pinned(name, candidate.digest), effective_policy(name, self.config)
+        image, policy = pinned(name, candidate.digest), effective_policy(name, self._config)
         if not self.checks_login(name):
             login, is_own, has_grant = await self.effective_login(name, NO_LOGIN), True, False
         elif self._logins and login:
-            is_own, has_grant = login.is_own, await self.grants.has_grant(image, login)
+            is_own, has_grant = login.is_own, await self._grants.has_grant(image, login)
         else:
             return NO_LOGIN
         is_public_image = (
@@ -431,7 +432,7 @@ class Resolver:
     async def _begin_cluster_pull(
         self, name: Reference, candidate: Candidate, manifest: VerifiedManifest, action: Action
     ) -> None:
-        self.catalog.adopt(name, candidate)
+        self._catalog.adopt(name, candidate)
         digests = {manifest.digest, *manifest.children}
         if manifest.is_index:
             # containerd does not request the manifests that it already has.
@@ -441,11 +442,13 @@ class Resolver:
                         digests.update(part.digest for part in visit.manifest.children)
         is_by_choice = action is Action.SERVE_POLICY and candidate.origin is Origin.PULLED
         cover = Cover.BY_CHOICE if is_by_choice else Cover.HELD
-        self._attempts.add(PullAttempt(name, self._unix_ms(), AttemptState.SERVED, cover, digests=digests))
+        self._attempts.add(
+            PullAttempt(name, self._catalog.unix_ms(), AttemptState.SERVED, cover, digests=digests)
+        )
 
     def _report(self, name: Reference, digest: Digest, action: Action, detail: str) -> None:
         """Record, count and log that the cluster resolved an image name instead of the registry."""
-        self.catalog.publish_estimate(name, digest, 0)
+        self._catalog.publish_estimate(name, digest, 0)
         metrics.FALLBACKS.labels(action.value).inc()
         log.info(
             "resolved without the registry",
@@ -479,11 +482,11 @@ class Resolver:
         self._attempts.add(
             PullAttempt(
                 name,
-                self._unix_ms(),
+                self._catalog.unix_ms(),
                 AttemptState.DOOMED if is_down else AttemptState.DEFERRED,
                 cover,
                 situation.probed,
-                version=self.catalog.next_version(name, known),
+                version=self._catalog.next_version(name, known),
                 login=login.key if login else None,
             ),
             expected={candidate.digest for candidate in known},

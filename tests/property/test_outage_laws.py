@@ -478,7 +478,7 @@ def test_only_the_first_import_waits_for_dropped_packets():
 def test_a_failed_probe_does_not_change_the_distance_of_the_registry():
     _, node = run([Pull(Registry.HEALTHY), Pull(Registry.REFUSES)])
 
-    assert node.mirror.resolver.upstreams.distance("registry.test") == ROUND_TRIP
+    assert node.mirror.parts.upstreams.distance("registry.test") == ROUND_TRIP
 
 
 @pytest.mark.parametrize("outage", [Registry.REFUSES, Registry.SERVER_ERROR])

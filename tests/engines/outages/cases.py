@@ -166,15 +166,15 @@ def play(case, seed=0):
                     )
                     await trio.sleep(0.001)
             story.requests, story.seconds = registry.requests, trio.current_time() - story.began_at
-            story.findings = [one.summary for one in node.resolver.report.findings() if one.remedy]
+            story.findings = [one.summary for one in node.parts.report.findings() if one.remedy]
             await node.pull("sick/app0")
             await start(node, "sick/app0", True, nullcontext())
             registry.fault, story.recovered_at = None, trio.current_time()
             for pause in (0.0, 1.0, 3.0, 11.0):
                 await trio.sleep(pause)
                 await node.pull("sick/app0", has_secret=False)
-            await node.resolver.report.recheck()
-            story.later_findings = [one.summary for one in node.resolver.report.findings() if one.remedy]
+            await node.parts.report.recheck()
+            story.later_findings = [one.summary for one in node.parts.report.findings() if one.remedy]
             background.cancel_scope.cancel()
         return story
 

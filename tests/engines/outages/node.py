@@ -91,7 +91,7 @@ class ResolvingNode:
             second_opinion=opinion.ask,
             logins=opinion,
         )
-        self.resolver = self._mirror.resolver
+        self.resolver, self.parts = self._mirror.resolver, self._mirror.parts
 
     async def _cri_headers(self, _name):
         return _HEADERS if self._mark == "header" else {}
@@ -105,8 +105,8 @@ class ResolvingNode:
         login = (_SECRET if has_secret else NO_LOGIN) if self._logins == "checked" else None
         has_secret, is_left = has_secret or self._logins == "own", False
         if self._mirror.hold(name) and self._logins == "checked":
-            self.resolver.grants.requested(pinned(name, ROOT), _SECRET)
-            self.resolver.grants.on_content(BlobAdded(ROOT, 0))
+            self.parts.grants.requested(pinned(name, ROOT), _SECRET)
+            self.parts.grants.on_content(BlobAdded(ROOT, 0))
         with trio.fail_after(TIMEOUT):
             resolver = "cluster" if await self._mirror.is_resolved_by_cluster(name, login=login) else None
         decided_at = trio.current_time()
@@ -116,8 +116,8 @@ class ResolvingNode:
             await self._mirror.fetch_manifest(name)
             if meanwhile and resolver == "cluster":
                 await meanwhile(name)
-                self.resolver.blobs.admit(pinned(name, LAYER), LAYER, is_head=False)
-                is_left = not self.resolver.blobs.lacks_registry(LAYER)
+                self.parts.requested.admit(pinned(name, LAYER), LAYER, is_head=False)
+                is_left = not self.parts.requested.lacks_registry(LAYER)
             await trio.sleep(0.05)
             await self._mirror.finish_pull(name)
         self.attempts.append(Attempt(repository, has_secret, retry, resolver, began_at, decided_at, is_left))

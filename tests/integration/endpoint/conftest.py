@@ -87,6 +87,7 @@ def service(
         allowed=allowed,
         repositories=repositories,
         resolver=None,
+        sticky=None,
         manifest_downloads=None,
         store_client=Client.RUNTIME,
         wall_clock=lambda: NOW,

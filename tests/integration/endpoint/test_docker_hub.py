@@ -33,7 +33,13 @@ class Node(LoneResolver):
         super().__init__(
             RegistryConfig(), probe=self._probe, endpoints_of=self.prober.endpoints_of, second_opinion=None
         )
-        self.downloads = ManifestDownloads(self.resolver, self.prober.known_endpoints_of, lambda _: None)
+        self.downloads = ManifestDownloads(
+            self.resolver,
+            self.parts.upstreams,
+            self.parts.requested,
+            self.prober.known_endpoints_of,
+            lambda _: None,
+        )
 
     def write(self, folder, text):
         (self.directory / folder).mkdir(exist_ok=True)
@@ -49,7 +55,7 @@ class Node(LoneResolver):
         return replace(result, is_from_docker_hub=kind in self.redirected)
 
     async def probe(self, kind):
-        await self.resolver.upstreams.probes.start(OWN, kind).done.wait()
+        await self.parts.upstreams.probes.start(OWN, kind).done.wait()
 
     async def is_from_peer(self, ns=OWN.registry):
         return await self.downloads.is_from_docker_hub(OWN, ns)

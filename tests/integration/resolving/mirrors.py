@@ -17,6 +17,7 @@ from spegel_gossip.endpoint.decline import Decliner
 from spegel_gossip.endpoint.hooks import PullPreparation
 from spegel_gossip.endpoint.mirror import Mirror
 from spegel_gossip.endpoint.server import RegistryServer
+from spegel_gossip.endpoint.sticky import StickyPulls
 from spegel_gossip.interfaces.content import BlobAdded, ImageChanged, TagChanged
 from spegel_gossip.ledger.attempts import RETRY_AFTER
 from spegel_gossip.net.clients import Client
@@ -40,7 +41,7 @@ from spegel_gossip.probes.results import (
 )
 from spegel_gossip.resolving.catalog import Catalog
 from spegel_gossip.resolving.outages.shared_probes import ProbeRunner
-from spegel_gossip.resolving.resolver import Resolver
+from spegel_gossip.resolving.parts import make_resolver
 from spegel_gossip.resolving.upstreams import Upstreams
 from spegel_gossip.swim.address import Address
 
@@ -113,9 +114,10 @@ class MirrorUnderTest:
             second_opinion=None,
             is_paused=lambda: self.is_paused,
         )
-        self.resolver = Resolver(
+        self.parts = make_resolver(
             catalog=catalog, upstreams=registries, filters=ContentFilter(), config=config
         )
+        self.resolver = self.parts.resolver
         listener = listen("--registry-listen", Address("127.0.0.1", 0))
         self.port = listener.getsockname()[1]
         content = ContentFinder(
@@ -127,6 +129,7 @@ class MirrorUnderTest:
             allowed=AllowedBlobs(),
             repositories=None,
             resolver=self.resolver,
+            sticky=StickyPulls(self.resolver, catalog, registries, config),
             manifest_downloads=None,
             store_client=Client.RUNTIME,
             wall_clock=time.time,

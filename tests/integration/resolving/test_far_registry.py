@@ -64,7 +64,7 @@ async def test_only_the_first_attempt_is_redirected_to_a_registry_that_drops_pac
     for repository in ("team/app", "team/other", "team/app"):
         await node.ask_for_new_image(repository)
         name = Reference(HOST, repository, "new", None)
-        are_redirected.append(not node.resolver.upstreams.is_slow_to_fail(name))
+        are_redirected.append(not node.parts.upstreams.is_slow_to_fail(name))
         await trio.sleep(seconds_between)
 
     assert are_redirected == [True, False, False]
@@ -127,7 +127,7 @@ async def test_a_private_image_waits_for_a_far_check_only_if_an_outage_would_cov
 @pytest.mark.parametrize("fault", OUTAGES, ids=str)
 async def test_an_open_image_is_covered_at_the_first_attempt(node, fault, autojump_clock):
     image, host = Reference(HOST, "team/held", None, ROOT), RegistryEndpoint(f"http://{HOST}/v2")
-    await node.resolver.upstreams.probes.access.record_served(image, host, 1)
+    await node.parts.upstreams.probes.access.record_served(image, host, 1)
     node.registry.fault = fault
 
     assert await node.pull("team/held") == "cluster"

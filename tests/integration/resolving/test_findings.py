@@ -15,7 +15,7 @@ async def test_doctor_suggests_a_declaration_while_pulls_of_a_held_image_keep_fa
 
     def is_suggested():
         command = f"outage start {NAME.registry}/{NAME.repository} "
-        return any(command in one.remedy for one in mirror.resolver.report.findings())
+        return any(command in one.remedy for one in mirror.parts.report.findings())
 
     for attempts in range(1, FAILING_AFTER + 1):
         await mirror.resolve()
@@ -34,7 +34,7 @@ async def test_doctor_says_what_a_probe_saw_if_a_ban_fails_the_pulls(start):
         await mirror.resolve()
         await let_pass(RETRY_AFTER)
 
-    [warning] = (one for one in mirror.resolver.report.findings() if one.remedy)
+    [warning] = (one for one in mirror.parts.report.findings() if one.remedy)
 
     assert "a probe got" in warning.summary
     assert "imagePullSecrets" not in warning.remedy
@@ -47,7 +47,7 @@ async def test_images_of_a_registry_that_no_probe_has_reached_have_no_cover(star
 
     assert [await mirror.resolve() for _ in range(FAILING_AFTER)] == [OUTAGE_REPORTED] * FAILING_AFTER
     await mirror.request("HEAD", "manifests/v1", registry="other.test")
-    assert any("no outage cover" in one.summary for one in mirror.resolver.report.findings())
+    assert any("no outage cover" in one.summary for one in mirror.parts.report.findings())
 
 
 @pytest.mark.parametrize("has_reached_it", [False, True], ids=["from the start", "newly"])
@@ -55,7 +55,7 @@ async def test_a_blocked_token_service_is_named_until_a_probe_passes_it(start, h
     mirror = await start()
 
     def warnings():
-        return [one.summary for one in mirror.resolver.report.findings() if one.remedy]
+        return [one.summary for one in mirror.parts.report.findings() if one.remedy]
 
     if has_reached_it:
         await mirror.pull(NEW)
@@ -69,5 +69,5 @@ async def test_a_blocked_token_service_is_named_until_a_probe_passes_it(start, h
     assert "fail at its token service (auth.test: connection refused)" in warning
 
     mirror.reaches_token_service = True
-    await mirror.resolver.report.recheck()
+    await mirror.parts.report.recheck()
     assert warnings() == []

@@ -155,7 +155,7 @@ async def test_only_the_registrys_response_to_a_guest_opens_an_image(guarded, lo
     await settle()
 
     assert [await Pod(guarded, one).is_served() for one in (None, "wrong")] == [is_open] * 2
-    assert await cover_gap(guarded.resolver, NAME, IMAGE.digest) == ("covered" if is_open else "no-login")
+    assert await cover_gap(guarded.parts, NAME, IMAGE.digest) == ("covered" if is_open else "no-login")
 
 
 async def pull_without_a_secret(mirror, image, *manifests):
@@ -176,12 +176,12 @@ async def test_a_pull_without_a_secret_earns_grants_only_if_containerd_can_repea
 
     assert await Pod(guarded).is_served() == is_accepted
     platforms = (pinned(NAME, Digest.parse(one.digest)) for one in INDEX.manifests[:2])
-    granted = [await guarded.resolver.grants.has_grant(one, guarded.login) for one in platforms]
+    granted = [await guarded.parts.grants.has_grant(one, guarded.login) for one in platforms]
     assert (granted, guarded.repeated_logins) == ([is_accepted, False], [guarded.login])
 
 
 async def test_a_pull_of_another_platform_is_not_repeated_because_that_would_download_an_image(guarded):
-    guarded.login, guarded.resolver.catalog.platform = own_login("own"), Platform("linux", "s390x")
+    guarded.login, guarded.parts.catalog.platform = own_login("own"), Platform("linux", "s390x")
 
     await pull_without_a_secret(guarded, INDEX)
 
@@ -204,10 +204,10 @@ async def test_a_warm_copy_that_arrives_after_a_request_earns_it_neither_a_grant
     await guarded.resolver.on_content(BlobAdded(IMAGE.digest, OLD.root.size, is_hidden=True))
     await settle()
 
-    assert not await guarded.resolver.scope.allows(NAME, IMAGE.digest)
-    assert not await guarded.resolver.grants.has_grant(IMAGE, own_login("unchecked"))
+    assert not await guarded.parts.catalog.scope.allows(NAME, IMAGE.digest)
+    assert not await guarded.parts.grants.has_grant(IMAGE, own_login("unchecked"))
     await guarded.add(OLD, SOURCE)
-    assert await guarded.resolver.grants.has_grant(IMAGE, own_login("unchecked"))
+    assert await guarded.parts.grants.has_grant(IMAGE, own_login("unchecked"))
 
 
 async def test_a_secret_that_came_with_the_nodes_header_has_its_grant_only_beside_that_header(guarded):
@@ -249,9 +249,9 @@ async def test_the_grants_of_release_0_10_count_only_for_a_secret(
     await settle()
 
     assert [await Pod(mirror, one).is_served() for one in (None, "right")] == served
-    assert await mirror.resolver.grants.has_any(IMAGE) == bool(password)
+    assert await mirror.parts.grants.has_any(IMAGE) == bool(password)
     assert (
-        await cover_gap(mirror.resolver, NAME, IMAGE.digest)
+        await cover_gap(mirror.parts, NAME, IMAGE.digest)
         == ["no-login", "known-logins", "covered"][sum(served)]
     )
 

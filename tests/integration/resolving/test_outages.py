@@ -191,4 +191,4 @@ async def test_a_declared_outage_needs_no_probe_and_yields_to_the_policy(start, 
     mirror.is_declared, mirror.probes = True, 0
 
     assert (await mirror.resolve(), mirror.probes) == (expected, 0)
-    assert mirror.resolver.report.considered_down() == []
+    assert mirror.parts.report.considered_down() == []

@@ -99,7 +99,7 @@ async def test_only_the_blobs_of_a_running_pull_that_the_cluster_resolved_lack_a
     async def ask(image):
         layer = Digest.parse(image.blobs[1].digest)
         await mirror.request("GET", f"blobs/{layer}")
-        blobs = mirror.resolver.blobs
+        blobs = mirror.parts.requested
         return {
             "lacks_registry": blobs.lacks_registry(layer),
             "upstream": await blobs.is_served_upstream(layer),

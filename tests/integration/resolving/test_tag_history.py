@@ -127,13 +127,13 @@ async def test_a_purge_withdraws_the_estimate_of_a_pull_that_the_mirror_missed(s
 
 async def test_the_holder_of_an_old_image_reports_where_its_tag_has_moved(start):
     holder, other = await start("holder"), await start("other")
-    inventory = ImageInventory(holder.store, ContentFilter(), current=holder.resolver.catalog.current)
+    inventory = ImageInventory(holder.store, ContentFilter(), current=holder.parts.catalog.current)
     await holder.pull(OLD)
     await inventory.on_content(ImageChanged(NAME, old := Digest.parse(OLD.root.digest), 0))
     (before,) = await inventory.images()
 
     await other.pull(ARM)
-    await until_true(lambda: holder.resolver.catalog.current(NAME, old)[0] != old)
+    await until_true(lambda: holder.parts.catalog.current(NAME, old)[0] != old)
 
     (after,) = await inventory.images()
     assert (before.moved_to, after.moved_to) == ("", ARM.root.digest)

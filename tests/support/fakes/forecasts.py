@@ -4,8 +4,18 @@ from spegel_gossip.diagnostics.cover import HeldImage
 from spegel_gossip.diagnostics.forecast import CoverForecaster
 
 
-async def cover_gap(resolver, name, digest, **options):
+def make_forecaster(parts, **options):
+    return CoverForecaster(
+        parts.resolver,
+        parts.catalog,
+        parts.upstreams,
+        parts.config,
+        is_paused=parts.upstreams.is_paused,
+        **options,
+    )
+
+
+async def cover_gap(parts, name, digest, **options):
     """Return the code of the gap that a node predicts for its image."""
-    forecaster = CoverForecaster(resolver, is_paused=resolver.upstreams.is_paused, **options)
-    (forecast,) = await forecaster.forecast([HeldImage(name, digest, (digest,))])
+    (forecast,) = await make_forecaster(parts, **options).forecast([HeldImage(name, digest, (digest,))])
     return forecast.gap.value

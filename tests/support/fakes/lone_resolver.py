@@ -15,7 +15,7 @@ from spegel_gossip.oci.reference import pinned, repository_of
 from spegel_gossip.resolving.catalog import Catalog
 from spegel_gossip.resolving.config import RegistryConfig
 from spegel_gossip.resolving.outages.shared_probes import ProbeRunner
-from spegel_gossip.resolving.resolver import Resolver
+from spegel_gossip.resolving.parts import make_resolver
 from spegel_gossip.resolving.upstreams import Upstreams
 
 _IMAGE = images.image(1, [0])
@@ -54,13 +54,14 @@ class LoneResolver:
             second_opinion=second_opinion,
             is_paused=lambda: self.is_paused,
         )
-        self.resolver = Resolver(
+        self.parts = make_resolver(
             catalog=catalog,
             upstreams=upstreams,
             ask_witnesses=self._ask_witnesses,
             filters=ContentFilter.make(filters),
             config=config or RegistryConfig(),
         )
+        self.resolver = self.parts.resolver
 
     async def _ask_witnesses(self, _name, _digest):
         self.questions += 1
@@ -75,8 +76,8 @@ class LoneResolver:
         if repository_of(name) in self._sources:
             return False
         self._sources.add(repository_of(name))
-        self.resolver.catalog.confirm(name, ROOT, 1)
-        self.resolver.scope.add(name, ROOT)
+        self.parts.catalog.confirm(name, ROOT, 1)
+        self.parts.catalog.scope.add(name, ROOT)
         return True
 
     async def import_image(self, name):

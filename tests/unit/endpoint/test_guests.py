@@ -39,9 +39,9 @@ class Node:
 
         config = RegistryConfig(resolve_policies=ResolvePolicies.parse([f"{pattern}={policy}"]))
         self.lone = LoneResolver(config, probe=probe, endpoints_of=endpoints_of, second_opinion=None)
-        self.resolver = self.lone.resolver
-        self.guests = Guests(self.resolver.upstreams, self.resolver.catalog, config, has_no_key)
-        nursery.start_soon(self.resolver.upstreams.probes.run)
+        self.resolver, self.parts = self.lone.resolver, self.lone.parts
+        self.guests = Guests(self.parts.upstreams, self.parts.catalog, config, has_no_key)
+        nursery.start_soon(self.parts.upstreams.probes.run)
 
     async def refusal(self, name=NAME, *, is_found=True):
         async def find():
@@ -113,7 +113,7 @@ async def test_a_recorded_refusal_ends_access_although_the_guest_keeps_asking(
     start, autojump_clock, outcome, is_found
 ):
     node, image = start(ProbeOutcome.FOUND), pinned(NAME, ROOT)
-    access = node.resolver.upstreams.probes.access
+    access = node.parts.upstreams.probes.access
     assert (await node.refusal(image), await node.gets_layer()) == (None, True)
     await trio.sleep(1)
 
@@ -149,7 +149,7 @@ async def test_another_image_under_a_public_tag_is_refused(start):
 async def test_an_image_that_a_cache_has_opened_gives_only_its_own_layers(start, is_found):
     node = start(ProbeOutcome.NOT_FOUND)
     image = pinned(NAME, ROOT)
-    await node.resolver.upstreams.probes.access.record_served(image, CACHE, 1)
+    await node.parts.upstreams.probes.access.record_served(image, CACHE, 1)
 
     assert await node.refusal(image, is_found=is_found) is not DeclineReason.NO_KEY
     assert [await node.gets_layer(digest=one) for one in (LAYER, Digest.of(b"other"))] == [True, False]

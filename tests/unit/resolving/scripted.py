@@ -90,7 +90,7 @@ class ScriptedNode(LoneResolver):
         self.by_name = {}
         self.downloads = iter(())
         """The results of the next probes that download a manifest. Later ones get `result`."""
-        self.catalog, self.upstreams = self.resolver.catalog, self.resolver.upstreams
+        self.catalog, self.upstreams = self.parts.catalog, self.parts.upstreams
         self.probes, self.facts = self.upstreams.probes, self.catalog.facts
         if is_reached:
             self.probes.contacts.record(REGISTRY, DENIED)

@@ -261,10 +261,10 @@ async def test_only_images_from_before_the_start_are_published_in_the_background
 
     await node.resolver.on_content(ImageChanged(WEB, ROOT, LONG_AGO_MS / 1000))
     assert node.resolver.is_publishing
-    assert await cover_gap(node.resolver, WEB, ROOT) == "publishing"
+    assert await cover_gap(node.parts, WEB, ROOT) == "publishing"
     await trio.sleep(1)
-    assert await cover_gap(node.resolver, WEB, ROOT) != "publishing"
-    assert await node.resolver.scope.allows(WEB, ROOT)
+    assert await cover_gap(node.parts, WEB, ROOT) != "publishing"
+    assert await node.parts.catalog.scope.allows(WEB, ROOT)
 
 
 @pytest.mark.parametrize(
@@ -307,10 +307,10 @@ async def test_a_pull_shares_its_manifest_early_and_is_surveyed_as_its_policy_al
     await trio.sleep(1)
     node.sent.clear()
 
-    node.resolver.blobs.manifest_requested(PINNED, ROOT)
+    node.parts.requested.manifest_requested(PINNED, ROOT)
     await node.resolver.on_content(BlobAdded(ROOT, 1))
     await trio.sleep(1)
-    assert (await node.resolver.scope.allows(APP, ROOT), len(node.sent)) == (True, 0)
+    assert (await node.parts.catalog.scope.allows(APP, ROOT), len(node.sent)) == (True, 0)
 
     await node.finish_pull(APP)
     await trio.sleep(1)

@@ -53,7 +53,13 @@ class DownloadingNode(ScriptedNode):
         self.result = head
         self.downloads = repeat(download)
         self.can_redirect = can_redirect
-        self.manifest_downloads = ManifestDownloads(self.resolver, self._endpoints_of, lambda _digest: None)
+        self.manifest_downloads = ManifestDownloads(
+            self.resolver,
+            self.parts.upstreams,
+            self.parts.requested,
+            self._endpoints_of,
+            lambda _digest: None,
+        )
         self.hold(APP)
 
     async def download(self, connection, requests=1):

@@ -5,10 +5,9 @@ from dataclasses import replace
 import pytest
 import trio
 
-from fakes.forecasts import cover_gap
+from fakes.forecasts import cover_gap, make_forecaster
 from fakes.lone_resolver import LAYER, ROOT
 from spegel_gossip.diagnostics.cover import HeldImage
-from spegel_gossip.diagnostics.forecast import CoverForecaster
 from spegel_gossip.interfaces.pulling import PullLogin
 from spegel_gossip.ledger.attempts import MAX_UNCHANGED_PULL_MS
 from spegel_gossip.oci.reference import Reference, pinned
@@ -266,7 +265,7 @@ async def holder(start):
 
 @pytest.mark.parametrize("login", [ROTATED, WRONG], ids=["rotated", "beside another pod's pull"])
 async def test_a_pull_that_downloads_nothing_earns_a_grant_if_the_registry_accepts_its_login(holder, login):
-    assert await cover_gap(holder.resolver, APP, ROOT) == "no-login"
+    assert await cover_gap(holder.parts, APP, ROOT) == "no-login"
 
     for _ in range(2):
         await holder.is_resolved_by_cluster(APP, login=login)
@@ -274,8 +273,8 @@ async def test_a_pull_that_downloads_nothing_earns_a_grant_if_the_registry_accep
         await trio.sleep(1)
 
     is_granted = login == ROTATED
-    assert await holder.resolver.grants.has_grant(IMAGE, login) == is_granted
-    assert await cover_gap(holder.resolver, APP, ROOT) == ("known-logins" if is_granted else "no-login")
+    assert await holder.parts.grants.has_grant(IMAGE, login) == is_granted
+    assert await cover_gap(holder.parts, APP, ROOT) == ("known-logins" if is_granted else "no-login")
     assert holder.containerd.repeated_logins == [login] * (1 if is_granted else 2)
 
 
@@ -298,7 +297,7 @@ async def test_a_pull_of_an_image_that_pods_could_not_see_is_not_repeated(start)
 
 
 async def test_a_forecast_is_made_again_only_when_a_fact_about_its_image_changes(holder, monkeypatch):
-    forecaster, decisions = CoverForecaster(holder.resolver, is_paused=lambda: False), []
+    forecaster, decisions = make_forecaster(holder.parts), []
     monkeypatch.setattr(prediction, "decide", lambda one: decisions.append(one) or decide(one))
 
     async def gap():
@@ -318,4 +317,4 @@ async def test_the_policy_fallback_is_forecast_to_cover_an_import_except_in_an_a
     node = start(policy="fallback", is_reached=is_reached)
     await node.import_image(APP)
 
-    assert await cover_gap(node.resolver, APP, ROOT) == gap
+    assert await cover_gap(node.parts, APP, ROOT) == gap

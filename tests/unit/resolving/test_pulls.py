@@ -68,7 +68,7 @@ def _quick_hashes(monkeypatch):
 
 
 async def grant(node, login):
-    node.resolver.grants.earned(IMAGE, login)
+    node.parts.grants.earned(IMAGE, login)
     await trio.sleep(1)
 
 
@@ -119,7 +119,7 @@ async def test_a_pull_that_the_cluster_has_resolved_earns_no_grant(start):
     await node.resolver.record_download(IMAGE, ROOT, SECRET)
     await node.resolver.on_content(BlobAdded(ROOT, size=1))
 
-    assert not await node.resolver.grants.has_grant(IMAGE, SECRET)
+    assert not await node.parts.grants.has_grant(IMAGE, SECRET)
 
 
 @pytest.mark.parametrize(
@@ -317,7 +317,7 @@ async def test_only_the_policy_cluster_serves_a_manifest_under_any_name(start):
     lenient, strict = start(policy="cluster"), start()
 
     await lenient.fetch_manifest(WEB)
-    lenient.resolver.blobs.admit(IMAGE, ROOT, is_head=True)
+    lenient.parts.requested.admit(IMAGE, ROOT, is_head=True)
     assert await lenient.is_resolved_by_cluster(IMAGE)
     with pytest.raises(ForeignManifestError):
         await strict.fetch_manifest(WEB)
@@ -338,7 +338,7 @@ async def test_a_manifest_of_another_repository_gets_less_time_for_a_late_announ
         node.hold(WEB)
     nursery.start_soon(announce)
 
-    assert await node.resolver.scope.allows_with_retries(APP, ROOT) == is_allowed
+    assert await node.parts.catalog.scope.allows_with_retries(APP, ROOT) == is_allowed
 
 
 @pytest.mark.parametrize("is_head", [True, False])
@@ -346,7 +346,7 @@ async def test_a_blob_request_cannot_resolve_a_name_in_the_registrys_place(node,
     await node.attempts(0 if is_head else 1, IMAGE)
 
     with pytest.raises(DeferredToRegistryError):
-        node.resolver.blobs.admit(IMAGE, ROOT, is_head=is_head)
+        node.parts.requested.admit(IMAGE, ROOT, is_head=is_head)
 
 
 @pytest.mark.parametrize(
@@ -354,7 +354,7 @@ async def test_a_blob_request_cannot_resolve_a_name_in_the_registrys_place(node,
 )
 async def test_a_blob_is_probed_only_under_a_requested_name_that_allows_probes(start, options, probes):
     node = start(**options)
-    blobs = node.resolver.blobs
+    blobs = node.parts.requested
     blobs.admit(pinned(APP, LAYER), LAYER, is_head=False)
 
     for digest in (LAYER, ROOT):

@@ -27,7 +27,7 @@ UNKNOWN_HOSTS = changed(ERROR, has_unknown_hosts=True)
 
 def assert_reports(node, *phrases):
     """Assert one finding for each phrase, and no other except that all is well."""
-    found = [one.summary for one in node.resolver.report.findings() if "no upstream" not in one.summary]
+    found = [one.summary for one in node.parts.report.findings() if "no upstream" not in one.summary]
     assert len(found) == len(phrases), found
     assert all(phrase in summary for phrase, summary in zip(phrases, found, strict=True)), found
 
@@ -46,7 +46,7 @@ def assert_reports(node, *phrases):
     ],
 )
 async def test_a_warning_lasts_until_a_declaration_or_a_recheck_that_succeeds(node, result, opinion, phrases):
-    report = node.resolver.report
+    report = node.parts.report
     node.result, node.containerd.opinions = result, [opinion] * 10
     await node.attempts(2)
     assert report.considered_down() == [REGISTRY] * (DOWN in phrases)
@@ -69,7 +69,7 @@ async def test_a_recheck_that_cannot_see_all_hosts_is_no_recovery(node):
     await node.observe(changed(THROTTLED, has_unknown_hosts=True))
     await trio.sleep(RECHECK_INTERVAL + 1)
 
-    await node.resolver.report.recheck()
+    await node.parts.report.recheck()
 
     assert_reports(node, "cannot see which hosts")
 
@@ -81,7 +81,7 @@ async def test_a_failed_connection_is_rechecked_with_a_request_whose_success_giv
     await trio.sleep(RECHECK_INTERVAL + 1)
     node.result = DENIED
 
-    await node.resolver.report.recheck()
+    await node.parts.report.recheck()
 
     node.result = REFUSED
     assert await node.attempts(1) == [True]
@@ -103,13 +103,13 @@ async def test_a_registry_that_never_responded_is_a_problem_only_if_images_came_
     node = start(is_reached=False)
     if has_pulled:
         node.upstreams.note_pulled_image(APP)
-    assert node.resolver.report.last_probe_age() is None
+    assert node.parts.report.last_probe_age() is None
 
     await node.observe(result, kind=kind)
 
-    assert (node.resolver.report.last_probe_age() is None) == (result in {REFUSED, BAD_CERTIFICATE})
-    assert node.resolver.report.failing() == ([APP.registry] if result is REFUSED else [])
-    assert node.resolver.report.has_outage() == (result is REFUSED and has_pulled)
+    assert (node.parts.report.last_probe_age() is None) == (result in {REFUSED, BAD_CERTIFICATE})
+    assert node.parts.report.failing() == ([APP.registry] if result is REFUSED else [])
+    assert node.parts.report.has_outage() == (result is REFUSED and has_pulled)
     assert_reports(node, *phrases)
     node.is_declared_down = True
     assert_reports(node)

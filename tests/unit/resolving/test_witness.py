@@ -158,13 +158,13 @@ async def test_a_tag_that_a_witness_has_seen_move_is_forecast_to_have_no_cover(s
     node.hold(APP)
     await node.finish_pull(APP)
     await trio.sleep(1)
-    assert await cover_gap(node.resolver, APP, ROOT) == "covered"
+    assert await cover_gap(node.parts, APP, ROOT) == "covered"
     node.result = MOVED
 
     await witness_on(node)()
     await trio.sleep(1)
 
-    assert await cover_gap(node.resolver, APP, ROOT) == "contradicted"
+    assert await cover_gap(node.parts, APP, ROOT) == "contradicted"
 
 
 @pytest.mark.parametrize("policy", ["public", "fallback"])
@@ -218,7 +218,7 @@ async def test_one_witness_can_forbid_cover(start, failure, policy, has_grant, t
     node = start(policy=policy)
     await node.observe(SAME)
     if has_grant:
-        node.resolver.grants.earned(pinned(APP, ROOT), LOGIN)
+        node.parts.grants.earned(pinned(APP, ROOT), LOGIN)
     node.result, node.testimony = failure, testimony
 
     served = await node.attempts(2, login=LOGIN if policy == "login" else None)
