@@ -4,7 +4,7 @@ Other packages collect the facts and act on the result. docs/security.md says wh
 
 callers       which users and machines the mirror serves
 entry         which clients have the key and the cookie of the mirror's entry in hosts.toml
-guests        what the other clients may read
+keyless       what the other clients may read
 names         when the cluster may resolve an image's name in place of the registry
 repositories  which blobs a pull may read: only those of its own repository
 """

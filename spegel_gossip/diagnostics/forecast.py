@@ -17,7 +17,7 @@ import trio
 from spegel_gossip.admission.names import Action, Origin, RegistryState
 from spegel_gossip.diagnostics.cluster.inventory import IMAGES_PER_TURN
 from spegel_gossip.diagnostics.cover import CoverGap, Forecast, HeldImage
-from spegel_gossip.endpoint.guests import Guests
+from spegel_gossip.endpoint.keyless import KeylessAccess
 from spegel_gossip.interfaces.declines import DeclineReason
 from spegel_gossip.interfaces.facts import Fact, FactKey
 from spegel_gossip.interfaces.keys import Key
@@ -223,11 +223,11 @@ class CoverForecaster:
             return Forecast(gap)
         if any([await predictor.is_blocked(name, manifest) for manifest in inputs.image.manifests]):
             return Forecast(CoverGap.BLOCKED)
-        guests = Guests(self._upstreams, catalog, self._config, _lacks_key, access=access)
+        keyless = KeylessAccess(self._upstreams, catalog, self._config, _lacks_key, access=access)
         return Forecast(
             CoverGap.KNOWN_LOGINS if prediction.needs_login else CoverGap.NO_GAP,
             needs_outage=prediction.decision.action is Action.SERVE_OUTAGE,
-            needs_key=await guests.keeps_from_runtime(name, inputs.image.digest),
+            needs_key=await keyless.keeps_from_runtime(name, inputs.image.digest),
         )
 
 

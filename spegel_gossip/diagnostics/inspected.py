@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 from spegel_gossip.config import NodeConfig
 from spegel_gossip.diagnostics.checks import Readiness
-from spegel_gossip.endpoint.guests import Guests
+from spegel_gossip.endpoint.keyless import KeylessAccess
 from spegel_gossip.endpoint.manifest_downloads import ManifestDownloads
 from spegel_gossip.endpoint.server import RegistryServer
 from spegel_gossip.interfaces.content import ContentStore
@@ -42,7 +42,7 @@ class InspectedParts:
     catalog: Catalog
     upstreams: Upstreams
     registry_report: RegistryReporter
-    guests: Guests
+    keyless: KeylessAccess
     manifest_downloads: ManifestDownloads
     readiness: Readiness
     fetcher: PeerBlobFetcher

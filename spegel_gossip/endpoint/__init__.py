@@ -6,7 +6,7 @@ registry port. To *decline* a request is to leave it to the registry.
 In the order in which a request passes through:
 
 guard               refuses other users and machines
-guests              limits clients without the entry's key to public images
+keyless             limits clients without the entry's key to public images
 server              passes requests to the application, and sends its responses
 app                 the Quart application: every route, and the error handlers
 mirror              takes a request through test pulls, logins and the pause, and declines a miss

@@ -5,7 +5,7 @@ fail the pull, and the registry would never check their credentials.
 
 skopeo does not retry either, so it gets a multi-platform image only if the cluster has every platform. All of
 them get only the digest that the registry itself has returned to a probe without credentials. Any other
-program on the node, such as `curl`, is subject only to the tag policies and to `guests.py`.
+program on the node, such as `curl`, is subject only to the tag policies and to `keyless.py`.
 """
 
 import math

@@ -12,7 +12,7 @@ from spegel_gossip.oci.reference import Reference
 
 
 class DeclineReason(Enum):
-    # -- any request: `mirror.py`, `guests.py`, `pause.py` and `rules.py`
+    # -- any request: `mirror.py`, `keyless.py`, `pause.py` and `rules.py`
     NO_COOKIE = "the request lacks the cookie or the key of the mirror's entry in hosts.toml"
     """A pod may have sent containerd here, with `urls` in its manifest or with a redirect."""
 

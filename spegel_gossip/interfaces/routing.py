@@ -211,11 +211,11 @@ class Repositories(Protocol):
     def has_provenance(self, repository: str, digest: Digest) -> bool:
         """Return whether this node knows that a blob belongs to a repository."""
 
-    def expect(self, repository: str, digest: Digest, *, is_manifest: bool, is_guest: bool = False) -> None:
+    def expect(self, repository: str, digest: Digest, *, is_manifest: bool, is_keyless: bool = False) -> None:
         """Record that the store's client is about to download a blob from this repository.
 
-        A guest may only pose as that client. So if it names another repository for an expected blob, neither
-        repository gets the provenance before an image's pull has ended.
+        A keyless one may only pose as that client. So if it names another repository for an expected blob,
+        neither repository gets the provenance before an image's pull has ended.
         """
 
     def received(self, repository: str, digest: Digest) -> None:

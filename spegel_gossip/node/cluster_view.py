@@ -92,7 +92,7 @@ class Reporter:
             pulls=warm_progress(self.inventory.spares(), parts.machine.wall_clock()) + self._pulls(),
             traffic=self.traffic.copies(),
             timed_pulls=self._times.report(now),
-            witnessed_pulls=self.traffic.orphaned_pulls(live, now),
+            orphaned_pulls=self.traffic.orphaned_pulls(live, now),
             probe_age_ms=None if probe_age is None else milliseconds(probe_age),
             early_bytes=0 if self.early_pulls is None else capped(self.early_pulls.recent_bytes()),
             registries_failing=tuple(parts.registry_report.failing()),

@@ -220,7 +220,7 @@ class Estimate:
         if self._history.is_measured(self._registry, now):
             return None
         # A pull that ends within the bound would start a trial, and so would one whose only source has
-        # paused (`only_witness_pauses`).
+        # paused (`only_source_pauses`).
         if not schedule.may_be_late(self._workload.work(), excused=self._excused()):
             return None
         # A first herd would stay behind a slow lease holder if its layers are too large for a cheap trial.

@@ -341,7 +341,7 @@ slow_leader_measures_after_a_small_trial = Scenario(
     seed=131036,
 )
 TWELVE = Image("registry.test/twelve:v1", layers("twelve", 12 * MB))
-only_witness_pauses = Scenario(
+only_source_pauses = Scenario(
     (FAST,) * 3,
     (SAMPLES[0], TWELVE),
     (
@@ -352,4 +352,4 @@ only_witness_pauses = Scenario(
     ),
     age=2,
 )
-only_witness_pauses_in_a_long_pull = replace(only_witness_pauses, nodes=(Node(down=20),) * 3)
+only_source_pauses_in_a_long_pull = replace(only_source_pauses, nodes=(Node(down=20),) * 3)

@@ -66,8 +66,8 @@ from spegel_gossip.swarm.estimate import PATIENCE
         ("slow_reader_has_lost_a_trial", 0),
         ("only_concurrent_downloads_were_measured", 2),
         ("slow_leader_measures_after_a_small_trial", 2.05),
-        ("only_witness_pauses", 1),
-        ("only_witness_pauses_in_a_long_pull", 1.09),  # and a timed probe
+        ("only_source_pauses", 1),
+        ("only_source_pauses_in_a_long_pull", 1.09),  # and a timed probe
     ],
 )
 def test_a_pull_keeps_the_bound_and_spares_the_registry(name, copies):

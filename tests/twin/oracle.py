@@ -306,10 +306,10 @@ def is_withdrawn(attempt):
 def _does_policy_cover(attempt):
     story = attempt.story
     has_headers = story.has_headers or story.headers("peer")
-    is_open = story.admits_guests and not has_headers and attempt.repository not in attempt.situation.denied
+    is_public = story.admits_guests and not has_headers and attempt.repository not in attempt.situation.denied
     if attempt.setup.checks_logins:
-        return is_open or _is_grant_promised(attempt)
-    return is_open or attempt.setup.policy == "fallback"
+        return is_public or _is_grant_promised(attempt)
+    return is_public or attempt.setup.policy == "fallback"
 
 
 def _is_grant_promised(attempt):

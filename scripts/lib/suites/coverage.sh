@@ -11,7 +11,7 @@ select_area() {
     resolver_tests="unit/endpoint unit/resolving integration/endpoint integration/resolving property/test_outage_laws.py"
     case $1 in
     address)
-        sources="admission/callers.py endpoint/guard.py endpoint/guests.py net/callers.py net/routes.py"
+        sources="admission/callers.py endpoint/guard.py endpoint/keyless.py net/callers.py net/routes.py"
         tests="unit/admission integration/net/test_callers.py integration/endpoint integration/resolving integration/node/test_own_addresses.py"
         ;;
     copies)

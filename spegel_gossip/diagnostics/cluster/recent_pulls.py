@@ -27,7 +27,7 @@ class _Image:
     own: dict[str, bytes] = field(default_factory=dict)
     """Each node's pull, encoded, which takes a fifth of the memory."""
 
-    witnessed: dict[str, PullProgress] = field(default_factory=dict)
+    copied: dict[str, PullProgress] = field(default_factory=dict)
     tags: list[str] = field(default_factory=list)
     """The pulls' names that have a tag, sorted."""
 
@@ -72,10 +72,10 @@ class RecentPulls:
                 if node not in image.own or _importance(pull) > _importance(_decode(image.own[node])):
                     image.own[node] = data
                 image.rank = min(image.rank, _rank(pull))
-        for name, pull in report.witnessed_pulls:
+        for name, pull in report.orphaned_pulls:
             if (image := self._entry_for(pull, 5 * len(encode(pull)))) is not None:
-                copies = pull, image.witnessed.get(name, pull)
-                image.witnessed[name] = max(copies, key=lambda one: (one.received, one.state == "done"))
+                copies = pull, image.copied.get(name, pull)
+                image.copied[name] = max(copies, key=lambda one: (one.received, one.state == "done"))
         if self._size > MAX_BYTES:
             for key in self._ranked()[:0:-1]:
                 if self._size > MAX_BYTES // 2:
@@ -87,9 +87,9 @@ class RecentPulls:
         return [key for key in self._ranked() if hash(key) in self._pulled]
 
     def of(self, key: ImageKey) -> dict[str, PullProgress]:
-        """Return each node's pull of an image. A node's own report replaces a witness's."""
+        """Return each node's pull of an image. A node's own report replaces a backup's."""
         image = self._images[key]
-        return image.witnessed | {node: _decode(data) for node, data in image.own.items()}
+        return image.copied | {node: _decode(data) for node, data in image.own.items()}
 
     def names_of(self, key: ImageKey) -> list[str]:
         """Return the names with a tag under which nodes pull an image, or else its name by digest."""
@@ -117,7 +117,7 @@ class RecentPulls:
     def _ranked(self) -> list[ImageKey]:
         def rank(key: ImageKey) -> tuple[tuple[int, float], ImageKey]:
             image = self._images[key]
-            orphans = (pull for node, pull in image.witnessed.items() if node not in image.own)
+            orphans = (pull for node, pull in image.copied.items() if node not in image.own)
             return min([image.rank, *map(_rank, orphans)]), key
 
         return sorted(self._images, key=rank)

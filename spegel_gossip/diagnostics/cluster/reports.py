@@ -112,7 +112,7 @@ class NodeTraffic(WireStruct, frozen=True):
 
 
 class TrafficUpdate(NodeTraffic, frozen=True):
-    """What a node sends to its witnesses."""
+    """What a node sends to its backups."""
 
     pulls: tuple[PullProgress, ...] = ()
 
@@ -127,7 +127,7 @@ class StatusReport(WireStruct, frozen=True):
     """See `traffic.py`."""
 
     timed_pulls: tuple[TimedPulls, ...] = ()
-    witnessed_pulls: tuple[tuple[str, PullProgress], ...] = ()
+    orphaned_pulls: tuple[tuple[str, PullProgress], ...] = ()
     """The recent pulls of other nodes that can no longer report them, each after its node's name."""
 
     probe_age_ms: Unsigned | None = None

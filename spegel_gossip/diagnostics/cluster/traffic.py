@@ -1,8 +1,8 @@
 """Keeps each node's traffic totals across restarts, and in the cluster's sum after the node is gone.
 
-A node saves its totals in its state directory, and sends them to a few other members, its *witnesses*. Each
-status report carries the member's own totals and those that it witnessed. Totals only grow, so the largest
-copy is the newest (a grow-only counter). Witnesses also keep the node's recent pulls, so that a roll-out
+A node saves its totals in its state directory, and sends them to a few other members, its *backups*. Each
+status report carries the member's own totals and its copies of others'. Totals only grow, so the largest
+copy is the newest (a grow-only counter). Backups also keep the node's recent pulls, so that a roll-out
 still adds up after one of its nodes has died or restarted.
 """
 
@@ -38,15 +38,15 @@ TRAFFIC_PATH: Final = "/report/traffic"
 FILE_NAME: Final = "traffic.json"
 MAX_FILE_BYTES: Final = 1 << 20
 
-WITNESSES: Final = 3
+BACKUPS: Final = 3
 
-MAX_WITNESSED: Final = 64
+MAX_COPIED_TOTALS: Final = 64
 """Maximum number of other nodes' totals that a node keeps.
 
 At the limit, those that changed longest ago are dropped, so the cluster's total may lose a departed node.
 """
 
-MAX_WITNESSED_PULLS: Final = 128
+MAX_COPIED_PULLS: Final = 128
 """At the limit, the status page may lose a departed node's pull."""
 
 SYNC_INTERVAL: Final = 5.0
@@ -79,7 +79,7 @@ class ClusterTraffic:
 
 
 @dataclass(slots=True)
-class _WitnessedPull:
+class _CopiedPull:
     pull: PullProgress
     received_at: float
     is_forgotten: bool = False
@@ -114,12 +114,10 @@ class Traffic(LedgerListener):
         self._at_startup = (
             saved.pop(0) if saved and saved[0].node == node else NodeTraffic(node, now_ms, 0, 0)
         )
-        self._witnessed: BoundedTable[tuple[str, int], NodeTraffic] = BoundedTable(MAX_WITNESSED)
-        self._witnessed_pulls: BoundedTable[tuple[str, str], _WitnessedPull] = BoundedTable(
-            MAX_WITNESSED_PULLS
-        )
+        self._copied_totals: BoundedTable[tuple[str, int], NodeTraffic] = BoundedTable(MAX_COPIED_TOTALS)
+        self._copied_pulls: BoundedTable[tuple[str, str], _CopiedPull] = BoundedTable(MAX_COPIED_PULLS)
         for copy in saved:
-            self._witness(copy)
+            self._keep_copy(copy)
         self._saved = self.copies()
         self._sent: dict[str, NodeTraffic] = {}
         self._is_due = trio.Event()
@@ -136,14 +134,14 @@ class Traffic(LedgerListener):
         )
 
     def copies(self) -> tuple[NodeTraffic, ...]:
-        """Return this node's totals, followed by those that it witnessed."""
-        return (self.own, *self._witnessed.values())
+        """Return this node's totals, followed by its copies of other nodes' totals."""
+        return (self.own, *self._copied_totals.values())
 
     def orphaned_pulls(self, live: Container[str], now: float) -> tuple[tuple[str, PullProgress], ...]:
-        """Return the recent witnessed pulls that their own nodes no longer report."""
+        """Return the copies of recent pulls that their own nodes no longer report."""
         orphans = (
             (node, one.at(now))
-            for (node, _), one in self._witnessed_pulls.items()
+            for (node, _), one in self._copied_pulls.items()
             if one.is_forgotten or node not in live
         )
         return tuple(
@@ -153,12 +151,12 @@ class Traffic(LedgerListener):
     async def serve(self, request: PeerRequest, exchange: PeerExchange) -> None:
         update = decode_untrusted(request.body, TrafficUpdate, what="traffic totals")
         if update.node == request.sender:
-            self._witness(NodeTraffic(*astuple(update)[:-1]))
-            for (node, _), known in self._witnessed_pulls.items():
+            self._keep_copy(NodeTraffic(*astuple(update)[:-1]))
+            for (node, _), known in self._copied_pulls.items():
                 known.is_forgotten |= node == update.node
             # A pull without bytes adds nothing to a roll-out. A running pull may still change its name.
             for pull in (pull for pull in update.pulls if pull.links):
-                self._witnessed_pulls[update.node, pull.digest] = _WitnessedPull(pull, trio.current_time())
+                self._copied_pulls[update.node, pull.digest] = _CopiedPull(pull, trio.current_time())
         await exchange.respond(200, sealed=True)
 
     async def run(self, client: PeerClient, other_members: Callable[[], Sequence[Peer]]) -> None:
@@ -170,10 +168,10 @@ class Traffic(LedgerListener):
                 async with trio.open_nursery() as nursery:
                     if (own := self.own).version:
                         body = b""
-                        for witness in self._witnesses(other_members()):
-                            if self._sent.get(witness.name) != own:
+                        for backup in self._backups(other_members()):
+                            if self._sent.get(backup.name) != own:
                                 body = body or encode(TrafficUpdate(**asdict(own), pulls=self._pulls()))
-                                nursery.start_soon(_send, client, witness, own, body, self._sent)
+                                nursery.start_soon(_send, client, backup, own, body, self._sent)
                     self._put_changes()
                     with trio.move_on_after(SYNC_INTERVAL):
                         await self._writer.flush()
@@ -190,16 +188,16 @@ class Traffic(LedgerListener):
             self._cross_zone += count
             CROSS_ZONE_BYTES.inc(count)
 
-    def _witnesses(self, members: Sequence[Peer]) -> list[Peer]:
+    def _backups(self, members: Sequence[Peer]) -> list[Peer]:
         node = self._at_startup.node
-        chosen = heapq.nsmallest(WITNESSES, members, key=lambda peer: name_hash(f"{node}/{peer.name}"))
+        chosen = heapq.nsmallest(BACKUPS, members, key=lambda peer: name_hash(f"{node}/{peer.name}"))
         self._sent = {peer.name: self._sent[peer.name] for peer in chosen if peer.name in self._sent}
         return chosen
 
-    def _witness(self, copy: NodeTraffic) -> None:
+    def _keep_copy(self, copy: NodeTraffic) -> None:
         key = copy.node, copy.since_ms
-        if key not in self._witnessed or copy.version > self._witnessed[key].version:
-            self._witnessed[key] = copy
+        if key not in self._copied_totals or copy.version > self._copied_totals[key].version:
+            self._copied_totals[key] = copy
 
     def _put_changes(self) -> None:
         if (copies := self.copies()) != self._saved:
@@ -208,11 +206,11 @@ class Traffic(LedgerListener):
 
 
 async def _send(
-    client: PeerClient, witness: Peer, own: NodeTraffic, body: bytes, sent: dict[str, NodeTraffic]
+    client: PeerClient, backup: Peer, own: NodeTraffic, body: bytes, sent: dict[str, NodeTraffic]
 ) -> None:
     with suppress(WireError):
-        await client.call(witness, "POST", TRAFFIC_PATH, body=body, timeout=REPORT_TIMEOUT)
-        sent[witness.name] = own
+        await client.call(backup, "POST", TRAFFIC_PATH, body=body, timeout=REPORT_TIMEOUT)
+        sent[backup.name] = own
 
 
 def _parse_untrusted(data: bytes) -> list[NodeTraffic]:

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from spegel_gossip.admission import guests, names
+from spegel_gossip.admission import keyless, names
 from spegel_gossip.interfaces.facts import NO_DIGEST, Fact, FactKey, FactKind
 from spegel_gossip.interfaces.routing import Facts
 from spegel_gossip.oci.digest import Digest
@@ -37,10 +37,10 @@ class Access:
         public_at_ms, private_at_ms = await self._visibility(name)
         return names.is_public_repository(admitted_at=public_at_ms, refused_at=private_at_ms)
 
-    async def is_open_to_guests(self, name: Reference) -> bool:
+    async def is_wholly_public(self, name: Reference) -> bool:
         """Return whether a client without the entry's key may read any digest of the repository."""
         public_at_ms, private_at_ms = await self._visibility(name)
-        return guests.may_read_repository(
+        return keyless.may_read_repository(
             admitted_at=public_at_ms,
             refused_at=private_at_ms,
             image_refused_at=await self._latest([_any_refusal_key(name)]),

@@ -234,7 +234,7 @@ class Surveyor:
         probes, image = self._probes, request.image
         if await self._drop_if_needless(queue, request, probes.access):
             return
-        asks_for_image = await self._must_open(request, probes.access)
+        asks_for_image = await self._must_ask_for_image(request, probes.access)
         result = await queue.sender.send(image, asks_for_image=asks_for_image)
         is_answered = result.ending is SurveyEnding.ANSWERED
         self._due_at_ms[request.subject] = probes.unix_ms() + (
@@ -270,13 +270,13 @@ class Surveyor:
         if self._probes.unix_ms() - await access.surely_refused_at_ms(image) < SURVEY_INTERVAL_MS:
             queue.record_miss(image)
         elif request.is_stored() and (
-            await self._must_open(request, access) or await self._must_renew(request, access)
+            await self._must_ask_for_image(request, access) or await self._must_renew(request, access)
         ):
             return False
         self._drop(queue, image)
         return True
 
-    async def _must_open(self, request: SurveyRequest, access: Access) -> bool:
+    async def _must_ask_for_image(self, request: SurveyRequest, access: Access) -> bool:
         if not request.asks_for_image or await access.is_public_image(request.image):
             return False
         hosts = await access.endpoints_of(request.image.registry)

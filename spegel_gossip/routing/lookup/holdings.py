@@ -69,10 +69,10 @@ class Holdings:
 
     # Downloads.
 
-    def expect(self, repository: str, digest: Digest, *, is_manifest: bool, is_guest: bool = False) -> None:
+    def expect(self, repository: str, digest: Digest, *, is_manifest: bool, is_keyless: bool = False) -> None:
         """Implements `Repositories.expect`."""
         earlier = self._expected.get(digest, (repository, is_manifest))
-        is_contested = is_guest and (earlier is None or earlier[0] != repository)
+        is_contested = is_keyless and (earlier is None or earlier[0] != repository)
         self._expected[digest] = None if is_contested else (repository, is_manifest)
 
     def take_expected(self, digest: Digest) -> tuple[str, bool] | None:

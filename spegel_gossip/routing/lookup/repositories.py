@@ -28,8 +28,8 @@ class NodeRepositories:
     def has_provenance(self, repository: str, digest: Digest) -> bool:
         return self._holdings.has_provenance(repository, digest)
 
-    def expect(self, repository: str, digest: Digest, *, is_manifest: bool, is_guest: bool = False) -> None:
-        self._holdings.expect(repository, digest, is_manifest=is_manifest, is_guest=is_guest)
+    def expect(self, repository: str, digest: Digest, *, is_manifest: bool, is_keyless: bool = False) -> None:
+        self._holdings.expect(repository, digest, is_manifest=is_manifest, is_keyless=is_keyless)
 
     def received(self, repository: str, digest: Digest) -> None:
         self._holdings.record(repository, digest)

@@ -14,7 +14,7 @@ from typing import IO
 import pytest
 import trio
 
-from integration.stores.conformance import Witness, content_of
+from integration.stores.conformance import Observer, content_of
 from lab import images
 from lab.containerd import Containerd
 from spegel_gossip.interfaces.content import ContentStoreUnavailableError
@@ -116,7 +116,7 @@ class ContainerdBench:
     seed: int
     directory: Path
     config: ContainerdConfig
-    witness: Witness = field(default_factory=Witness)
+    observer: Observer = field(default_factory=Observer)
 
     def __post_init__(self) -> None:
         self.store = ContainerdStore(self.config)
@@ -164,7 +164,7 @@ class ContainerdBench:
 
     async def lose(self) -> None:
         self.containerd.kill()
-        await self.witness.until(lambda: not self.store.availability().is_connected)
+        await self.observer.until(lambda: not self.store.availability().is_connected)
 
     async def regain(self) -> None:
         # Start containerd from this thread, because a lab process dies with the thread that started it.

@@ -50,8 +50,8 @@ async def bench(
     # containerd collects garbage 0.1 s after it starts, unless it has already done so. Collect now, so that
     # content which a test ingests without a lease is not deleted.
     await bench.collect()
-    nursery.start_soon(bench.store.run, bench.witness.emit)
-    await bench.witness.until(lambda: bench.store.availability().is_connected)
+    nursery.start_soon(bench.store.run, bench.observer.emit)
+    await bench.observer.until(lambda: bench.store.availability().is_connected)
     yield bench
     bench.end()
 
@@ -67,14 +67,14 @@ def named(bench: ContainerdBench, what: str) -> TagName:
 async def test_a_pull_in_progress_is_a_partial_that_can_be_tailed(
     bench: ContainerdBench, one_node: Lab
 ) -> None:
-    node, witness = one_node.nodes[0], bench.witness
+    node, observer = one_node.nodes[0], bench.observer
     artifact = images.image(bench.seed, [8 * MIB])
     layer = next(Digest.parse(one.digest) for one in artifact.blobs if one.size == 8 * MIB)
     reference = one_node.registry.push(artifact, f"slow-{bench.seed}")
     node.namespace.limit_bandwidth(50)
     pull = node.containerd.begin_pull(reference, log=bench.directory / "pull.log")
     try:
-        await witness.until(lambda: layer in witness.partials and witness.partials[layer].offset >= MIB)
+        await observer.until(lambda: layer in observer.partials and observer.partials[layer].offset >= MIB)
         partial = await bench.store.open_partial(layer)
         assert partial.status.total == 8 * MIB
         tailed = b""
@@ -89,10 +89,10 @@ async def test_a_pull_in_progress_is_a_partial_that_can_be_tailed(
     assert pull.returncode == 0
     assert layer.matches(tailed)
     await partial.aclose()
-    await witness.until(lambda: layer in witness.blobs and layer not in witness.partials)
-    await witness.until(lambda: TagName.parse(reference) in witness.tags)
+    await observer.until(lambda: layer in observer.blobs and layer not in observer.partials)
+    await observer.until(lambda: TagName.parse(reference) in observer.tags)
     changes = [
-        event for event in witness.events if isinstance(event, PartialChanged) and event.digest == layer
+        event for event in observer.events if isinstance(event, PartialChanged) and event.digest == layer
     ]
     offsets = [event.status.offset for event in changes]
     assert offsets == sorted(offsets)
@@ -100,42 +100,42 @@ async def test_a_pull_in_progress_is_a_partial_that_can_be_tailed(
 
 
 async def test_changes_made_while_disconnected_are_found_on_reconnect(bench: ContainerdBench) -> None:
-    witness = bench.witness
+    observer = bench.observer
     kept, gone, late = (named(bench, what) for what in ("kept", "gone", "late"))
     await bench.put_image(images.image(bench.seed), kept)
     await bench.put_image(images.image(bench.seed + 1), gone)
-    await witness.until(lambda: {kept, gone} <= witness.tags.keys())
+    await observer.until(lambda: {kept, gone} <= observer.tags.keys())
 
     await bench.hide_socket()
-    await witness.until(lambda: "does not exist" in bench.store.availability().reason)
+    await observer.until(lambda: "does not exist" in bench.store.availability().reason)
     await bench.remove_image(gone)
     await bench.put_image(images.image(bench.seed + 2), late)
     # Deletions are visible on disk. New content is ignored until containerd reports its namespace.
-    await witness.until(lambda: gone not in witness.tags)
-    assert {kept, late} & witness.tags.keys() == {kept}
+    await observer.until(lambda: gone not in observer.tags)
+    assert {kept, late} & observer.tags.keys() == {kept}
 
     bench.show_socket()
-    await witness.until(lambda: late in witness.tags)
-    assert gone not in witness.tags
-    assert kept in witness.tags
-    assert witness.blobs == bench.store.blobs()
+    await observer.until(lambda: late in observer.tags)
+    assert gone not in observer.tags
+    assert kept in observer.tags
+    assert observer.blobs == bench.store.blobs()
 
 
 async def test_a_hung_containerd_is_detected_and_content_is_still_served(bench: ContainerdBench) -> None:
     artifact = images.image(bench.seed)
     await bench.put_image(artifact, named(bench, "held"))
-    await bench.witness.until(lambda: named(bench, "held") in bench.witness.tags)
+    await bench.observer.until(lambda: named(bench, "held") in bench.observer.tags)
     pid = bench.pid()
 
     os.kill(pid, signal.SIGSTOP)
     try:
-        await bench.witness.until(lambda: not bench.store.availability().is_connected)
+        await bench.observer.until(lambda: not bench.store.availability().is_connected)
         assert "not responding" in bench.store.availability().reason
         assert await read_all(bench.store, root_of(artifact)) == content_of(artifact.root)
     finally:
         os.kill(pid, signal.SIGCONT)
 
-    await bench.witness.until(lambda: bench.store.availability().is_connected)
+    await bench.observer.until(lambda: bench.store.availability().is_connected)
 
 
 async def test_a_blob_lost_on_disk_is_withdrawn_when_requested(
@@ -144,15 +144,15 @@ async def test_a_blob_lost_on_disk_is_withdrawn_when_requested(
     artifact = images.image(bench.seed)
     layer = Digest.parse(artifact.blobs[-1].digest)
     await bench.put_image(artifact, named(bench, "damaged"))
-    await bench.witness.until(lambda: named(bench, "damaged") in bench.witness.tags)
+    await bench.observer.until(lambda: named(bench, "damaged") in bench.observer.tags)
 
     # Truncating the file creates and removes nothing, so the damage is found only when serving it.
     os.truncate(bench.containerd.blob_path(str(layer)), 10)
 
     with pytest.raises(ContentNotFoundError):
         await bench.store.open(layer)
-    await bench.witness.until(lambda: named(bench, "damaged") not in bench.witness.tags)
-    assert BlobRemoved(layer) in bench.witness.events
+    await bench.observer.until(lambda: named(bench, "damaged") not in bench.observer.tags)
+    assert BlobRemoved(layer) in bench.observer.events
     assert layer not in bench.store.blobs()
 
 
@@ -161,7 +161,7 @@ async def test_content_of_another_namespace_is_ignored(bench: ContainerdBench) -
     digest = Digest.of(data)
     await bench.put_blob(data, namespace="other")
     await bench.put_blob(ours)
-    await bench.witness.until(lambda: Digest.of(ours) in bench.witness.blobs)
+    await bench.observer.until(lambda: Digest.of(ours) in bench.observer.blobs)
 
     assert bench.containerd.blob_path(str(digest)).exists()
     assert digest not in bench.store.blobs()
@@ -181,8 +181,8 @@ async def test_only_names_with_a_tag_are_tags(bench: ContainerdBench) -> None:
     await ctr(bench.containerd, "images", "tag", str(name), f"index.docker.io/library/alias-{bench.seed}:v2")
 
     alias_name = TagName("docker.io", f"library/alias-{bench.seed}", "v2")
-    await bench.witness.until(lambda: alias_name in bench.witness.tags)
-    ours = [tag for tag, news in bench.witness.tags.items() if news.target.digest == root_of(artifact)]
+    await bench.observer.until(lambda: alias_name in bench.observer.tags)
+    ours = [tag for tag, news in bench.observer.tags.items() if news.target.digest == root_of(artifact)]
     assert sorted(ours) == sorted([name, alias_name])
 
 
@@ -193,7 +193,7 @@ async def test_without_its_content_root_a_store_reads_through_containerd(bench: 
     await bench.put_image(artifact, name)
     ingest = await bench.begin_ingest(Digest.of(b"never finished"), 2 * MIB)
     await ingest.write(bytes(MIB))
-    await bench.witness.until(lambda: Digest.of(b"never finished") in bench.witness.partials)
+    await bench.observer.until(lambda: Digest.of(b"never finished") in bench.observer.partials)
 
     # In a mount namespace where the content root is an empty directory, as in a pod without the volume.
     hidden = f"mount -t tmpfs none {bench.containerd.root} && exec {sys.executable} {STORE_WITHOUT_ROOT} "

@@ -140,7 +140,7 @@ def own_login(password):
 
 @pytest.mark.parametrize("login", [NO_LOGIN, UNREADABLE_LOGIN], ids=["withheld", "unreadable"])
 @pytest.mark.parametrize(
-    ("first", "server", "is_open"),
+    ("first", "server", "is_public"),
     [
         (ProbeOutcome.FOUND, None, True),
         (ProbeOutcome.DENIED, None, False),
@@ -148,14 +148,16 @@ def own_login(password):
     ],
     ids=["public", "private", "an open cache"],
 )
-async def test_only_the_registrys_response_to_a_guest_opens_an_image(guarded, login, first, server, is_open):
+async def test_only_the_registrys_response_to_a_guest_makes_an_image_public(
+    guarded, login, first, server, is_public
+):
     guarded.outcome, guarded.server_outcome, guarded.login = first, server, login
     await Pod(guarded).download(OLD)
     await guarded.add(OLD, SOURCE)
     await settle()
 
-    assert [await Pod(guarded, one).is_served() for one in (None, "wrong")] == [is_open] * 2
-    assert await cover_gap(guarded.parts, NAME, IMAGE.digest) == ("covered" if is_open else "no-login")
+    assert [await Pod(guarded, one).is_served() for one in (None, "wrong")] == [is_public] * 2
+    assert await cover_gap(guarded.parts, NAME, IMAGE.digest) == ("covered" if is_public else "no-login")
 
 
 async def pull_without_a_secret(mirror, image, *manifests):

@@ -47,7 +47,7 @@ class IngestInHand(Protocol):
     async def keep(self) -> None: ...
 
 
-class Witness:
+class Observer:
     """Records every store event, and rebuilds the inventory from them."""
 
     def __init__(self) -> None:
@@ -90,7 +90,7 @@ class Bench(Protocol):
     """A running store, its event recorder, and methods that change its content."""
 
     store: ContentStore
-    witness: Witness
+    observer: Observer
     seed: int
 
     async def put_image(self, artifact: images.Artifact, name: TagName) -> None: ...
@@ -138,7 +138,7 @@ async def begin_half(bench: Bench) -> tuple[IngestInHand, Digest]:
     digest = Digest.of(data)
     ingest = await bench.begin_ingest(digest, len(data))
     await ingest.write(data[:MIB])
-    await bench.witness.until(lambda: digest in bench.witness.partials)
+    await bench.observer.until(lambda: digest in bench.observer.partials)
     return ingest, digest
 
 
@@ -154,9 +154,9 @@ class StoreConformance:
         digest = Digest.of(data)
 
         await bench.put_blob(data)
-        await bench.witness.until(lambda: digest in bench.witness.blobs)
+        await bench.observer.until(lambda: digest in bench.observer.blobs)
 
-        assert bench.store.blobs()[digest] == bench.witness.blobs[digest] == len(data)
+        assert bench.store.blobs()[digest] == bench.observer.blobs[digest] == len(data)
         assert await bench.store.size(digest) == len(data)
         assert await read_all(bench.store, digest) == data
 
@@ -194,11 +194,11 @@ class StoreConformance:
         data = os.urandom(10_000)
         digest = Digest.of(data)
         await bench.put_blob(data)
-        await bench.witness.until(lambda: digest in bench.witness.blobs)
+        await bench.observer.until(lambda: digest in bench.observer.blobs)
         reader = await bench.store.open(digest)
 
         await bench.remove_blob(digest)
-        await bench.witness.until(lambda: digest not in bench.witness.blobs)
+        await bench.observer.until(lambda: digest not in bench.observer.blobs)
 
         assert await reader.read_at(0, len(data)) == data
         await reader.aclose()
@@ -219,10 +219,10 @@ class StoreConformance:
         artifact = make[kind]()
 
         await bench.put_image(artifact, name)
-        await bench.witness.until(lambda: name in bench.witness.tags)
+        await bench.observer.until(lambda: name in bench.observer.tags)
 
         tag = await bench.store.resolve(name)
-        assert tag == bench.store.tags()[name] == bench.witness.tags[name]
+        assert tag == bench.store.tags()[name] == bench.observer.tags[name]
         assert (tag.target.digest, tag.target.size) == (root_of(artifact), artifact.root.size)
         assert {Digest.parse(one) for one in artifact.digests} <= set(bench.store.blobs())
 
@@ -232,16 +232,16 @@ class StoreConformance:
         artifact = images.image(bench.seed, [0, 0])
         lost = artifact.blobs[-1]
         await bench.put_image(artifact, name)
-        await bench.witness.until(lambda: name in bench.witness.tags)
+        await bench.observer.until(lambda: name in bench.observer.tags)
 
         await bench.remove_blob(Digest.parse(lost.digest))
-        await bench.witness.until(lambda: name not in bench.witness.tags)
+        await bench.observer.until(lambda: name not in bench.observer.tags)
 
         assert name not in bench.store.tags()
         with pytest.raises(ContentNotFoundError):
             await bench.store.resolve(name)
         await bench.put_blob(content_of(lost))
-        await bench.witness.until(lambda: name in bench.witness.tags)
+        await bench.observer.until(lambda: name in bench.observer.tags)
 
     async def test_an_index_keeps_its_tag_while_one_platform_is_complete(
         self, bench: Bench, name: TagName
@@ -249,33 +249,33 @@ class StoreConformance:
         artifact = images.index(bench.seed, layers=1)
         layers = [Digest.parse(blob.digest) for blob in artifact.blobs if blob.media_type == images.LAYER]
         await bench.put_image(artifact, name)
-        await bench.witness.until(lambda: name in bench.witness.tags)
+        await bench.observer.until(lambda: name in bench.observer.tags)
 
         await bench.remove_blob(layers[0])
-        await bench.witness.until(lambda: layers[0] not in bench.witness.blobs)
+        await bench.observer.until(lambda: layers[0] not in bench.observer.blobs)
         assert (await bench.store.resolve(name)).target.digest == root_of(artifact)
 
         await bench.remove_blob(layers[1])
-        await bench.witness.until(lambda: name not in bench.witness.tags)
+        await bench.observer.until(lambda: name not in bench.observer.tags)
 
     async def test_a_tag_that_was_moved_names_the_new_image(self, bench: Bench, name: TagName) -> None:
         before, after = images.image(bench.seed), images.image(bench.seed + 1)
         await bench.put_image(before, name)
-        await bench.witness.until(lambda: name in bench.witness.tags)
+        await bench.observer.until(lambda: name in bench.observer.tags)
 
         await bench.put_image(after, name)
-        await bench.witness.until(
-            lambda: name in bench.witness.tags and bench.witness.tags[name].target.digest == root_of(after)
+        await bench.observer.until(
+            lambda: name in bench.observer.tags and bench.observer.tags[name].target.digest == root_of(after)
         )
 
         assert (await bench.store.resolve(name)).target.digest == root_of(after)
 
     async def test_removing_an_image_removes_its_tag(self, bench: Bench, name: TagName) -> None:
         await bench.put_image(images.image(bench.seed), name)
-        await bench.witness.until(lambda: name in bench.witness.tags)
+        await bench.observer.until(lambda: name in bench.observer.tags)
 
         await bench.remove_image(name)
-        await bench.witness.until(lambda: name not in bench.witness.tags)
+        await bench.observer.until(lambda: name not in bench.observer.tags)
 
         with pytest.raises(ContentNotFoundError):
             await bench.store.resolve(name)
@@ -283,20 +283,20 @@ class StoreConformance:
     async def test_an_ingest_reports_its_start_progress_and_commit(self, bench: Bench) -> None:
         data = os.urandom(4 * MIB)
         digest = Digest.of(data)
-        witness = bench.witness
+        observer = bench.observer
         ingest = await bench.begin_ingest(digest, len(data))
-        await witness.until(lambda: digest in witness.partials)
+        await observer.until(lambda: digest in observer.partials)
         partial = await bench.store.open_partial(digest)
         assert partial.status == PartialStatus(0, len(data))
 
         await ingest.write(data[: 2 * MIB])
-        await witness.until(lambda: witness.partials[digest] == PartialStatus(2 * MIB, len(data)))
+        await observer.until(lambda: observer.partials[digest] == PartialStatus(2 * MIB, len(data)))
         assert bench.store.partials()[digest] == PartialStatus(2 * MIB, len(data))
         assert os.pread(partial.fileno(), 3 * MIB, 0) == data[: 2 * MIB]
 
         await ingest.write(data[2 * MIB :])
         await ingest.commit()
-        await witness.until(lambda: digest in witness.blobs and digest not in witness.partials)
+        await observer.until(lambda: digest in observer.blobs and digest not in observer.partials)
         assert os.pread(partial.fileno(), len(data) + 1, 0) == data
         await partial.aclose()
         await partial.aclose()
@@ -304,7 +304,7 @@ class StoreConformance:
         # The blob must never appear to be missing between the two events.
         order = [
             event
-            for event in witness.events
+            for event in observer.events
             if event in (BlobAdded(digest, len(data)), PartialRemoved(digest))
         ]
         assert order == [BlobAdded(digest, len(data)), PartialRemoved(digest)]
@@ -313,25 +313,25 @@ class StoreConformance:
         data = os.urandom(MIB)
         digest = Digest.of(data)
         ingest = await bench.begin_ingest(digest, len(data))
-        await bench.witness.until(lambda: digest in bench.witness.partials)
+        await bench.observer.until(lambda: digest in bench.observer.partials)
         partial = await bench.store.open_partial(digest)
         await ingest.write(data)
         await ingest.commit()
-        await bench.witness.until(lambda: digest in bench.witness.blobs)
+        await bench.observer.until(lambda: digest in bench.observer.blobs)
 
         await bench.remove_blob(digest)
-        await bench.witness.until(lambda: digest not in bench.witness.blobs)
+        await bench.observer.until(lambda: digest not in bench.observer.blobs)
 
         assert os.pread(partial.fileno(), MIB, 0) == data
         await partial.aclose()
 
     async def test_an_abandoned_ingest_is_kept_and_reported(self, bench: Bench) -> None:
         ingest, digest = await begin_half(bench)
-        assert PartialInterrupted(digest) not in bench.witness.events
+        assert PartialInterrupted(digest) not in bench.observer.events
 
         await ingest.keep()
 
-        await bench.witness.until(lambda: PartialInterrupted(digest) in bench.witness.events)
+        await bench.observer.until(lambda: PartialInterrupted(digest) in bench.observer.events)
         assert bench.store.partials()[digest].total == 2 * MIB
 
     async def test_a_commit_is_not_reported_as_abandoned(self, bench: Bench) -> None:
@@ -340,17 +340,17 @@ class StoreConformance:
         ingest = await bench.begin_ingest(digest, len(data))
         await ingest.write(data)
         await ingest.commit()
-        await bench.witness.until(
-            lambda: digest in bench.witness.blobs and digest not in bench.witness.partials
+        await bench.observer.until(
+            lambda: digest in bench.observer.blobs and digest not in bench.observer.partials
         )
-        assert PartialInterrupted(digest) not in bench.witness.events
+        assert PartialInterrupted(digest) not in bench.observer.events
 
     async def test_an_ingest_that_is_aborted_ends(self, bench: Bench) -> None:
         ingest, digest = await begin_half(bench)
         partial = await bench.store.open_partial(digest)
 
         await ingest.abort()
-        await bench.witness.until(lambda: digest not in bench.witness.partials)
+        await bench.observer.until(lambda: digest not in bench.observer.partials)
 
         await partial.aclose()
         assert digest not in bench.store.blobs()
@@ -362,10 +362,10 @@ class StoreConformance:
     ) -> None:
         artifact = images.image(bench.seed)
         await bench.put_image(artifact, name)
-        await bench.witness.until(lambda: name in bench.witness.tags)
+        await bench.observer.until(lambda: name in bench.observer.tags)
 
         await bench.lose()
-        await bench.witness.until(lambda: not bench.store.availability().is_connected)
+        await bench.observer.until(lambda: not bench.store.availability().is_connected)
 
         away = bench.store.availability()
         assert away.is_readable
@@ -375,19 +375,19 @@ class StoreConformance:
         with pytest.raises(ContentStoreUnavailableError):
             await bench.store.resolve(TagName("registry.test", "another", "v1"))
         await bench.regain()
-        await bench.witness.until(lambda: bench.store.availability().is_connected)
+        await bench.observer.until(lambda: bench.store.availability().is_connected)
         assert name in bench.store.tags()
 
     async def test_replaying_the_events_reproduces_the_inventory(self, bench: Bench, name: TagName) -> None:
         artifact = images.index(bench.seed)
         await bench.put_image(artifact, name)
-        await bench.witness.until(lambda: name in bench.witness.tags)
+        await bench.observer.until(lambda: name in bench.observer.tags)
         await bench.remove_blob(Digest.parse(artifact.blobs[0].digest))
-        await bench.witness.until(lambda: Digest.parse(artifact.blobs[0].digest) not in bench.witness.blobs)
+        await bench.observer.until(lambda: Digest.parse(artifact.blobs[0].digest) not in bench.observer.blobs)
 
         # Events may still be queued, because garbage collection removes more than one blob.
-        await bench.witness.until(
-            lambda: bench.witness.blobs == bench.store.blobs() and bench.witness.tags == bench.store.tags()
+        await bench.observer.until(
+            lambda: bench.observer.blobs == bench.store.blobs() and bench.observer.tags == bench.store.tags()
         )
-        assert bench.witness.partials == bench.store.partials()
-        assert bench.witness.availability == bench.store.availability()
+        assert bench.observer.partials == bench.store.partials()
+        assert bench.observer.availability == bench.store.availability()

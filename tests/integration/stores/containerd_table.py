@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 
 import trio
 
-from integration.stores.conformance import Witness, content_of
+from integration.stores.conformance import Observer, content_of
 from integration.stores.fake_containerd import FakeContainerd
 from lab import images
 from spegel_gossip.oci.reference import TagName
@@ -19,12 +19,12 @@ class Table:
     containerd: FakeContainerd
     store: ContainerdStore
     nursery: trio.Nursery
-    witness: Witness = field(default_factory=Witness)
+    observer: Observer = field(default_factory=Observer)
 
     async def follow(self) -> None:
         self.containerd.start()
-        self.nursery.start_soon(self.store.run, self.witness.emit)
-        await self.witness.until(lambda: self.store.availability().is_connected)
+        self.nursery.start_soon(self.store.run, self.observer.emit)
+        await self.observer.until(lambda: self.store.availability().is_connected)
 
     def put(self, artifact: images.Artifact, name: str) -> None:
         for blob in (*artifact.blobs, *artifact.manifests):

@@ -5,7 +5,7 @@ import time
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from integration.stores.conformance import IngestInHand, Witness, content_of, root_of
+from integration.stores.conformance import IngestInHand, Observer, content_of, root_of
 from lab import images
 from spegel_gossip.interfaces.content import ContentStore
 from spegel_gossip.oci.descriptor import Descriptor
@@ -61,7 +61,7 @@ class LayoutBench:
     root: Path
     seed: int
     store: ContentStore = field(init=False)
-    witness: Witness = field(default_factory=Witness)
+    observer: Observer = field(default_factory=Observer)
 
     def __post_init__(self) -> None:
         self.store = LayoutStore(LayoutConfig(root=self.root, poll_interval=0.1))

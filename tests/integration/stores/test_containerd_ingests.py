@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from integration.stores.conformance import Witness
+from integration.stores.conformance import Observer
 from integration.stores.fake_containerd import FakeContainerd
 from spegel_gossip.interfaces.content import (
     BlobAdded,
@@ -31,12 +31,12 @@ class Shelf:
     def __init__(self, directory: Path, nursery: trio.Nursery) -> None:
         self.containerd = FakeContainerd(directory)
         self.store = ContainerdStore(self.containerd.config())
-        self.witness = Witness()
+        self.observer = Observer()
         self._nursery = nursery
 
     async def follow(self, reason: str = "start containerd") -> None:
-        self._nursery.start_soon(self.store.run, self.witness.emit)
-        await self.witness.until(lambda: reason in self.store.availability().reason)
+        self._nursery.start_soon(self.store.run, self.observer.emit)
+        await self.observer.until(lambda: reason in self.store.availability().reason)
 
     def ingest(self, name: str, ref: str, *, total: int | None = None, data: bytes | None = None) -> Path:
         directory = self.containerd.content / "ingest" / name
@@ -49,7 +49,7 @@ class Shelf:
         return directory
 
     async def until_status(self, status: PartialStatus | None) -> None:
-        await self.witness.until(lambda: self.witness.partials.get(DIGEST) == status)
+        await self.observer.until(lambda: self.observer.partials.get(DIGEST) == status)
 
     def commit(self, directory: Path) -> None:
         (directory / "data").rename(self.containerd.content / "blobs" / "sha256" / DIGEST.hex)
@@ -95,7 +95,7 @@ async def test_unrelated_ingests_are_ignored(shelf: Shelf, ref: str) -> None:
     shelf.ingest("one", f"k8s.io/1/layer-{other}", total=7, data=b"")
 
     await shelf.follow()
-    await shelf.witness.until(lambda: other in shelf.witness.partials)
+    await shelf.observer.until(lambda: other in shelf.observer.partials)
 
     assert list(shelf.store.partials()) == [other]
 
@@ -137,7 +137,7 @@ async def test_an_unconfirmed_commit_eventually_stops_being_partial(
     monkeypatch.setattr(watcher, "BLOB_RETRIES", 3)
     shelf.containerd.start()
     await shelf.follow("")
-    await shelf.witness.until(lambda: shelf.store.availability().is_connected)
+    await shelf.observer.until(lambda: shelf.store.availability().is_connected)
     directory = shelf.ingest("one", f"k8s.io/1/layer-{DIGEST}", total=20, data=DATA)
     await shelf.until_status(PartialStatus(20, 20))
 
@@ -169,7 +169,7 @@ async def test_without_the_disk_a_download_ends_only_after_its_blob_has_been_loo
     shelf.containerd.remove_ingest(DIGEST)
 
     await shelf.until_status(None)
-    ends = [type(event) for event in shelf.witness.events if isinstance(event, BlobAdded | PartialRemoved)]
+    ends = [type(event) for event in shelf.observer.events if isinstance(event, BlobAdded | PartialRemoved)]
     assert ends == ([BlobAdded, PartialRemoved] if is_committed else [PartialRemoved])
 
 
@@ -200,7 +200,7 @@ async def test_the_store_polls_when_inotify_is_exhausted(
     shelf.remove(directory)
 
     await shelf.until_status(None)
-    news = [event for event in shelf.witness.events if isinstance(event, PartialChanged | PartialRemoved)]
+    news = [event for event in shelf.observer.events if isinstance(event, PartialChanged | PartialRemoved)]
     assert news == [PartialChanged(DIGEST, PartialStatus(5, 20)), PartialRemoved(DIGEST)]
 
 

@@ -79,11 +79,11 @@ async def test_an_image_whose_manifest_was_damaged_is_shared_once_it_was_pulled_
 
     del table.containerd.listed[str(root)]
     file.unlink()
-    await table.witness.until(lambda: root not in table.witness.blobs)
+    await table.observer.until(lambda: root not in table.observer.blobs)
     table.put(artifact, NAME)
     table.containerd.tell("/images/create", NAME)
 
-    await table.witness.until(lambda: TAG in table.witness.tags)
+    await table.observer.until(lambda: TAG in table.observer.tags)
 
 
 async def test_a_listed_blob_that_is_missing_on_disk_is_not_shared(table: Table) -> None:
@@ -136,7 +136,7 @@ async def test_an_event_adds_a_blob_without_a_lookup_if_its_file_has_that_size(t
     short, whole = map(table.containerd.add_file, (b"cut", b"whole"))
 
     with trio.fail_after(WAIT_TIMEOUT):
-        while whole not in table.witness.blobs:  # an event during a listing leads to a lookup
+        while whole not in table.observer.blobs:  # an event during a listing leads to a lookup
             for digest in (short, whole):
                 event = events_pb2.ContentEvent(digest=str(digest), size=5)
                 table.containerd.tell_raw("/content/create", event.SerializeToString())
@@ -153,7 +153,7 @@ async def test_the_lookup_of_an_unlisted_file_is_retried(table: Table) -> None:
 
     table.containerd.listed[str(digest)] = 42
 
-    await table.witness.until(lambda: digest in table.witness.blobs)
+    await table.observer.until(lambda: digest in table.observer.blobs)
 
 
 async def test_a_reconciliation_does_not_cancel_retries_for_unlisted_blobs(table: Table) -> None:
@@ -167,7 +167,7 @@ async def test_a_reconciliation_does_not_cancel_retries_for_unlisted_blobs(table
     await trio.to_thread.run_sync(table.containerd.wait_for_lists, compared + 1)
     table.containerd.listed[str(digest)] = 42
 
-    await table.witness.until(lambda: digest in table.witness.blobs)
+    await table.observer.until(lambda: digest in table.observer.blobs)
 
 
 async def test_an_image_event_is_enough_when_its_layers_produce_no_events(table: Table) -> None:
@@ -181,7 +181,7 @@ async def test_an_image_event_is_enough_when_its_layers_produce_no_events(table:
     table.put(artifact, NAME)
     table.containerd.tell("/images/create", NAME)
 
-    await table.witness.until(lambda: TAG in table.witness.tags)
+    await table.observer.until(lambda: TAG in table.observer.tags)
     assert {Digest.parse(one) for one in artifact.digests} == set(table.store.blobs())
 
 
@@ -195,9 +195,9 @@ async def test_only_images_whose_names_have_a_registry_are_reported(table: Table
     table.put(by_tag, "team/app:v1")
 
     await table.follow()
-    await table.witness.until(lambda: table.witness.availability == table.store.availability())
+    await table.observer.until(lambda: table.observer.availability == table.store.availability())
 
-    found = {str(event.name) for event in table.witness.events if isinstance(event, ImageChanged)}
+    found = {str(event.name) for event in table.observer.events if isinstance(event, ImageChanged)}
     pinned = f"registry.test:5000/team/pinned@{by_digest.root.digest}"
     assert found == {pinned, NAME, f"registry.test/app@{by_tag.root.digest}"}
     assert list(table.store.tags()) == [TAG]
@@ -210,7 +210,7 @@ async def test_a_tag_resolves_before_its_event(table: Table) -> None:
 
     assert str((await table.store.resolve(TAG)).target.digest) == artifact.root.digest
 
-    await table.witness.until(lambda: TAG in table.witness.tags)
+    await table.observer.until(lambda: TAG in table.observer.tags)
 
 
 @pytest.mark.parametrize("is_moved", [False, True])
@@ -219,13 +219,13 @@ async def test_an_outdated_listing_does_not_undo_a_lookup(table: Table, is_moved
         table.put(images.image(1), NAME)
     table.containerd.sends_images.clear()
     table.containerd.start()
-    table.nursery.start_soon(table.store.run, table.witness.emit)
+    table.nursery.start_soon(table.store.run, table.observer.emit)
     assert await trio.to_thread.run_sync(table.containerd.listed_images.wait, 15)
     table.put(new := images.image(2), NAME)
     await table.store.resolve(TAG)
 
     table.containerd.sends_images.set()
-    await table.witness.until(lambda: table.store.availability().is_connected)
+    await table.observer.until(lambda: table.store.availability().is_connected)
 
     assert [str(tag.target.digest) for tag in table.store.tags().values()] == [new.root.digest]
 
@@ -240,10 +240,10 @@ async def test_a_late_event_of_a_known_manifest_does_not_withdraw_its_tag(table:
             event = events_pb2.ContentEvent(digest=digest, size=size)
             table.containerd.tell_raw("/content/create", event.SerializeToString())
         table.containerd.listed[str(unlisted)] = 1
-        await table.witness.until(lambda unlisted=unlisted: unlisted in table.witness.blobs)
+        await table.observer.until(lambda unlisted=unlisted: unlisted in table.observer.blobs)
 
     assert TAG in table.store.tags()
-    assert not any(isinstance(event, TagRemoved) for event in table.witness.events)
+    assert not any(isinstance(event, TagRemoved) for event in table.observer.events)
 
 
 async def test_blobs_are_served_before_the_initial_listing_completes(table: Table) -> None:
@@ -251,15 +251,15 @@ async def test_blobs_are_served_before_the_initial_listing_completes(table: Tabl
     table.put(image, NAME)
     table.containerd.lists_blobs.clear()
     table.containerd.start()
-    table.nursery.start_soon(table.store.run, table.witness.emit)
-    await table.witness.until(lambda: table.store.availability().is_readable)
+    table.nursery.start_soon(table.store.run, table.observer.emit)
+    await table.observer.until(lambda: table.store.availability().is_readable)
 
     assert (await table.store.resolve(TAG)).target.digest == Digest.parse(image.root.digest)
     layer = image.blobs[0]
     assert await read_all(table.store, Digest.parse(layer.digest)) == content_of(layer)
 
     table.containerd.lists_blobs.set()
-    await table.witness.until(lambda: table.store.availability().is_connected)
+    await table.observer.until(lambda: table.store.availability().is_connected)
     assert list(table.store.tags()) == [TAG]
 
 
@@ -302,11 +302,11 @@ async def test_ten_thousand_blobs_do_not_stall_the_loop(table: Table) -> None:
     trio.lowlevel.add_instrument(turns)
 
     await table.follow()
-    await table.witness.until(lambda: len(table.witness.tags) == 300)
+    await table.observer.until(lambda: len(table.observer.tags) == 300)
     assert len(table.store.blobs()) > MANY
 
     shutil.rmtree(directory)
-    await table.witness.until(lambda: not table.witness.blobs and not table.witness.tags)
+    await table.observer.until(lambda: not table.observer.blobs and not table.observer.tags)
 
     # Without yielding, a listing of this size blocks a slow core for 150 ms.
     assert 0 < turns.blobs <= MANY // 10
@@ -324,7 +324,7 @@ async def test_the_store_recovers_from_an_inotify_overflow(table: Table) -> None
         (directory / f"stray-{number % 100}").unlink()
     last = table.containerd.add_blob(b"the last one")
 
-    await table.witness.until(lambda: last in table.witness.blobs)
+    await table.observer.until(lambda: last in table.observer.blobs)
     assert REGISTRY.get_sample_value(overflows) == before + 1
 
 
@@ -336,7 +336,7 @@ async def test_a_first_pull_makes_the_directories_and_is_seen(table: Table) -> N
     (table.containerd.content / "blobs" / "sha256").mkdir(parents=True)
     first = table.containerd.add_blob(b"first")
 
-    await table.witness.until(lambda: first in table.witness.blobs)
+    await table.observer.until(lambda: first in table.observer.blobs)
 
 
 async def test_a_content_root_created_by_the_first_pull_is_used(table: Table) -> None:
@@ -348,10 +348,10 @@ async def test_a_content_root_created_by_the_first_pull_is_used(table: Table) ->
     artifact = images.image(1)
     table.put(artifact, "registry.lab/first:v1")
     table.containerd.tell("/images/create", "registry.lab/first:v1")
-    await table.witness.until(lambda: len(table.witness.blobs) == len(artifact.digests))
+    await table.observer.until(lambda: len(table.observer.blobs) == len(artifact.digests))
     table.containerd.stop()
 
-    await table.witness.until(lambda: not table.store.availability().is_connected)
+    await table.observer.until(lambda: not table.store.availability().is_connected)
     assert table.store.availability().is_readable
 
 
@@ -382,7 +382,7 @@ async def test_an_event_that_cannot_be_parsed_is_skipped(table: Table) -> None:
     table.containerd.tell_raw("/images/of another kind", b"")
     table.containerd.tell("/images/create", NAME)
 
-    await table.witness.until(lambda: TAG in table.witness.tags)
+    await table.observer.until(lambda: TAG in table.observer.tags)
 
 
 async def test_changes_between_two_subscriptions_are_found(table: Table) -> None:
@@ -394,5 +394,5 @@ async def test_changes_between_two_subscriptions_are_found(table: Table) -> None
     # Neither change produces an event, as can happen between two subscriptions.
     table.containerd.end_subscription()
 
-    await table.witness.until(lambda: TAG in table.witness.tags and held not in table.witness.blobs)
+    await table.observer.until(lambda: TAG in table.observer.tags and held not in table.observer.blobs)
     assert table.store.availability().is_connected

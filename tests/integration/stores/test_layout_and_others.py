@@ -39,8 +39,8 @@ SKOPEO = pytest.mark.skipif(shutil.which("skopeo") is None, reason="skopeo is no
 async def bench(request: pytest.FixtureRequest, tmp_path: Path, nursery: trio.Nursery) -> LayoutBench:
     bench = LayoutBench(tmp_path / "layout", crc32(request.node.name.encode()))
     await bench.writer.create()
-    nursery.start_soon(bench.store.run, bench.witness.emit)
-    await bench.witness.until(lambda: bench.store.availability().is_connected)
+    nursery.start_soon(bench.store.run, bench.observer.emit)
+    await bench.observer.until(lambda: bench.store.availability().is_connected)
     return bench
 
 
@@ -59,7 +59,7 @@ async def test_a_blob_that_another_program_moved_in_is_hashed_and_sealed(bench: 
     new.write_bytes(data)
 
     new.rename(blob_path(bench.root, digest))
-    await bench.witness.until(lambda: digest in bench.witness.blobs)
+    await bench.observer.until(lambda: digest in bench.observer.blobs)
 
     assert await read_all(bench.store, digest) == data
     assert blob_path(bench.root, digest).stat().st_mode & 0o222 == 0
@@ -71,7 +71,7 @@ async def test_a_file_that_does_not_match_its_digest_is_never_shared(bench: Layo
     # Files are verified in order, so this one is processed after the first.
     other = Digest.of(b"other")
     blob_path(bench.root, other).write_bytes(b"other")
-    await bench.witness.until(lambda: other in bench.witness.blobs)
+    await bench.observer.until(lambda: other in bench.observer.blobs)
 
     assert digest not in bench.store.blobs()
     with pytest.raises(ContentNotFoundError):
@@ -79,7 +79,7 @@ async def test_a_file_that_does_not_match_its_digest_is_never_shared(bench: Layo
 
     # The writer replaces the corrupt file.
     await put(bench.writer, b"right")
-    await bench.witness.until(lambda: digest in bench.witness.blobs)
+    await bench.observer.until(lambda: digest in bench.observer.blobs)
     assert await read_all(bench.store, digest) == b"right"
 
 
@@ -97,11 +97,11 @@ async def test_a_corrupt_file_is_not_trusted_after_becoming_read_only(
     os.close(descriptor)
     await trio.to_thread.run_sync(until_writable, blob_path(bench.root, digest))
     blob_path(bench.root, other).write_bytes(b"other")
-    await bench.witness.until(lambda: other in bench.witness.blobs)
+    await bench.observer.until(lambda: other in bench.observer.blobs)
 
     later = LayoutBench(bench.root, 1)
-    nursery.start_soon(later.store.run, later.witness.emit)
-    await later.witness.until(lambda: other in later.witness.blobs)
+    nursery.start_soon(later.store.run, later.observer.emit)
+    await later.observer.until(lambda: other in later.observer.blobs)
 
     assert digest not in later.store.blobs()
 
@@ -123,15 +123,15 @@ async def test_files_truncated_by_an_interrupted_copy_are_not_shared(
         # The file then stays read-only although it is known to be corrupt.
         monkeypatch.setattr(os, "fchmod", refuse)
     bench.store = LayoutStore(LayoutConfig(root=bench.root, poll_interval=0.01, reconcile_interval=0.01))
-    nursery.start_soon(bench.store.run, bench.witness.emit)
-    await bench.witness.until(lambda: other in bench.witness.blobs)
+    nursery.start_soon(bench.store.run, bench.observer.emit)
+    await bench.observer.until(lambda: other in bench.observer.blobs)
 
     with pytest.raises(ContentNotFoundError):
         await bench.store.open(layer)
     # The blob is not shared after another rescan either.
     blob_path(bench.root, Digest.of(b"later")).write_bytes(b"later")
-    await bench.witness.until(lambda: Digest.of(b"later") in bench.witness.blobs)
-    assert layer not in [event.digest for event in bench.witness.events if isinstance(event, BlobAdded)]
+    await bench.observer.until(lambda: Digest.of(b"later") in bench.observer.blobs)
+    assert layer not in [event.digest for event in bench.observer.events if isinstance(event, BlobAdded)]
     assert NAME not in bench.store.tags()
 
     monkeypatch.undo()
@@ -150,24 +150,24 @@ async def test_a_blob_written_in_place_is_shared_once_complete(bench: LayoutBenc
     descriptor = os.open(blob_path(bench.root, digest), os.O_WRONLY | os.O_CREAT, 0o444)
     os.write(descriptor, data[:MIB])
     other = await put(bench.writer, b"other")
-    await bench.witness.until(lambda: other in bench.witness.blobs)
+    await bench.observer.until(lambda: other in bench.observer.blobs)
     assert digest not in bench.store.blobs()
 
     os.write(descriptor, data[MIB:])
     os.close(descriptor)
-    await bench.witness.until(lambda: digest in bench.witness.blobs)
+    await bench.observer.until(lambda: digest in bench.observer.blobs)
 
-    assert [event.size for event in bench.witness.events if isinstance(event, BlobAdded)][-1] == len(data)
+    assert [event.size for event in bench.observer.events if isinstance(event, BlobAdded)][-1] == len(data)
     assert await read_all(bench.store, digest) == data
 
 
 async def test_an_overwritten_blob_is_withdrawn(bench: LayoutBench) -> None:
     digest = await put(bench.writer, b"the bytes")
-    await bench.witness.until(lambda: digest in bench.witness.blobs)
+    await bench.observer.until(lambda: digest in bench.observer.blobs)
 
     blob_path(bench.root, digest).chmod(0o644)
     blob_path(bench.root, digest).write_bytes(b"others")
-    await bench.witness.until(lambda: digest not in bench.witness.blobs)
+    await bench.observer.until(lambda: digest not in bench.observer.blobs)
 
     with pytest.raises(ContentNotFoundError):
         await bench.store.open(digest)
@@ -181,9 +181,9 @@ async def test_a_layout_unpacked_over_a_watched_one_is_shared(bench: LayoutBench
     await trio.run_process(["tar", "-C", str(packed.root), "-cf", archive, "."])
 
     await trio.run_process(["tar", "-C", str(bench.root), "-xf", archive])
-    await bench.witness.until(lambda: NAME in bench.witness.tags)
+    await bench.observer.until(lambda: NAME in bench.observer.tags)
 
-    assert bench.witness.blobs == bench.store.blobs()
+    assert bench.observer.blobs == bench.store.blobs()
 
 
 async def test_existing_content_is_found_at_startup(tmp_path: Path, nursery: trio.Nursery) -> None:
@@ -199,18 +199,18 @@ async def test_existing_content_is_found_at_startup(tmp_path: Path, nursery: tri
     # A store that is not running looks the blob up on demand.
     assert await bench.store.size(root_of(artifact)) == artifact.root.size
 
-    nursery.start_soon(bench.store.run, bench.witness.emit)
-    await bench.witness.until(lambda: len(bench.witness.blobs) == len(artifact.digests))
+    nursery.start_soon(bench.store.run, bench.observer.emit)
+    await bench.observer.until(lambda: len(bench.observer.blobs) == len(artifact.digests))
 
     assert bench.store.partials() == {Digest.of(b"half"): PartialStatus(2, 4)}
-    await bench.witness.until(lambda: NAME in bench.witness.tags)
+    await bench.observer.until(lambda: NAME in bench.observer.tags)
     assert (await bench.store.resolve(NAME)).target.digest == root_of(artifact)
     await half.keep()
 
 
 async def test_an_index_that_is_being_written_loses_no_tag(bench: LayoutBench) -> None:
     await bench.put_image(images.image(1), NAME)
-    await bench.witness.until(lambda: NAME in bench.witness.tags)
+    await bench.observer.until(lambda: NAME in bench.observer.tags)
     index = bench.root / "index.json"
     text = index.read_text()
 
@@ -219,10 +219,10 @@ async def test_an_index_that_is_being_written_loses_no_tag(bench: LayoutBench) -
         file.write(text[:100])
         file.flush()
         await put(bench.writer, b"meanwhile")
-        await bench.witness.until(lambda: Digest.of(b"meanwhile") in bench.witness.blobs)
+        await bench.observer.until(lambda: Digest.of(b"meanwhile") in bench.observer.blobs)
         assert NAME in bench.store.tags()
         file.write(text[100:])
-    await bench.witness.until(lambda: bench.store.availability().is_connected)
+    await bench.observer.until(lambda: bench.store.availability().is_connected)
 
     assert NAME in bench.store.tags()
 
@@ -238,9 +238,9 @@ async def test_hashing_may_take_longer_than_the_reconcile_interval(
     blob_path(bench.root, Digest.of(data)).write_bytes(data)
 
     bench.store = LayoutStore(LayoutConfig(root=bench.root, poll_interval=0.001, reconcile_interval=0.001))
-    nursery.start_soon(bench.store.run, bench.witness.emit)
+    nursery.start_soon(bench.store.run, bench.observer.emit)
 
-    await bench.witness.until(lambda: Digest.of(data) in bench.witness.blobs)
+    await bench.observer.until(lambda: Digest.of(data) in bench.observer.blobs)
 
 
 async def test_remote_writes_to_a_network_share_are_found_promptly(
@@ -256,43 +256,43 @@ async def test_remote_writes_to_a_network_share_are_found_promptly(
     monkeypatch.setattr(disk_watch, "Inotify", NoNews)
     bench = LayoutBench(tmp_path / "layout", 1)
     await bench.writer.create()
-    nursery.start_soon(bench.store.run, bench.witness.emit)
-    await bench.witness.until(lambda: bench.store.availability().is_connected)
+    nursery.start_soon(bench.store.run, bench.observer.emit)
+    await bench.observer.until(lambda: bench.store.availability().is_connected)
 
     await bench.put_image(images.image(4), NAME)
 
-    await bench.witness.until(lambda: NAME in bench.witness.tags)
+    await bench.observer.until(lambda: NAME in bench.observer.tags)
 
 
 async def test_a_layout_that_vanishes_and_returns_is_watched_again(bench: LayoutBench) -> None:
     await bench.put_image(images.image(1), NAME)
-    await bench.witness.until(lambda: NAME in bench.witness.tags)
+    await bench.observer.until(lambda: NAME in bench.observer.tags)
     away = bench.root.with_name("away")
 
     bench.root.rename(away)
-    await bench.witness.until(lambda: not bench.store.availability().is_connected)
+    await bench.observer.until(lambda: not bench.store.availability().is_connected)
     assert not bench.store.availability().is_readable
     assert "oci image layout" in bench.store.availability().reason.lower()
 
     away.rename(bench.root)
-    await bench.witness.until(lambda: bench.store.availability().is_connected)
+    await bench.observer.until(lambda: bench.store.availability().is_connected)
     assert await read_all(bench.store, root_of(images.image(1))) == content_of(images.image(1).root)
 
 
 async def test_a_replaced_layout_is_reloaded(bench: LayoutBench, tmp_path: Path) -> None:
     before = await put(bench.writer, b"in the first")
-    await bench.witness.until(lambda: before in bench.witness.blobs)
+    await bench.observer.until(lambda: before in bench.observer.blobs)
     other = LayoutBench(tmp_path / "other", 1)
     await other.writer.create()
     await other.put_image(images.image(1), NAME)
 
     bench.root.rename(tmp_path / "away")
     other.root.rename(bench.root)
-    await bench.witness.until(lambda: NAME in bench.witness.tags and before not in bench.witness.blobs)
+    await bench.observer.until(lambda: NAME in bench.observer.tags and before not in bench.observer.blobs)
 
     # The new layout is watched too: no full rescan is due.
     after = await put(bench.writer, b"in the second")
-    await bench.witness.until(lambda: after in bench.witness.blobs)
+    await bench.observer.until(lambda: after in bench.observer.blobs)
 
 
 async def test_writes_by_another_process_are_seen_before_and_after_the_commit(bench: LayoutBench) -> None:
@@ -322,10 +322,10 @@ trio.run(main)
                 env=os.environ | {"PYTHONPATH": path},
             )
         )
-        await bench.witness.until(lambda: bench.witness.partials.get(digest) == PartialStatus(600, 1000))
+        await bench.observer.until(lambda: bench.observer.partials.get(digest) == PartialStatus(600, 1000))
         assert process.stdin is not None
         await process.stdin.send_all(b"\n")
-        await bench.witness.until(lambda: digest in bench.witness.blobs)
+        await bench.observer.until(lambda: digest in bench.observer.blobs)
 
     assert await read_all(bench.store, digest) == b"x" * 1000
 
@@ -359,7 +359,7 @@ async def test_what_skopeo_writes_is_shared(bench: LayoutBench, tmp_path: Path) 
         "copy", "--preserve-digests", f"oci:{source.root}:{NAME}", f"oci:{bench.root}:quay.io/a/b:v2"
     )
     theirs = TagName("quay.io", "a/b", "v2")
-    await bench.witness.until(lambda: theirs in bench.witness.tags)
+    await bench.observer.until(lambda: theirs in bench.observer.tags)
 
     assert TagName("docker.io", "library/other", "latest") in bench.store.tags()
     for blob in (*artifact.blobs, artifact.root):

@@ -12,8 +12,8 @@ from integration.stores.layout_bench import LayoutBench
 async def bench(request: pytest.FixtureRequest, tmp_path: Path, nursery: trio.Nursery) -> LayoutBench:
     bench = LayoutBench(tmp_path / "layout", crc32(request.node.name.encode()))
     await bench.writer.create()
-    nursery.start_soon(bench.store.run, bench.witness.emit)
-    await bench.witness.until(lambda: bench.store.availability().is_connected)
+    nursery.start_soon(bench.store.run, bench.observer.emit)
+    await bench.observer.until(lambda: bench.store.availability().is_connected)
     return bench
 
 

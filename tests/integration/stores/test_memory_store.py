@@ -5,7 +5,7 @@ import pytest
 import trio
 
 from fakes.memory_store import MemoryIngest, MemoryStore
-from integration.stores.conformance import StoreConformance, Witness, content_of, root_of
+from integration.stores.conformance import Observer, StoreConformance, content_of, root_of
 from lab import images
 from spegel_gossip.errors import Explanation
 from spegel_gossip.interfaces.content import Availability
@@ -35,7 +35,7 @@ class MemoryIngestInHand:
 class MemoryBench:
     store: MemoryStore
     seed: int
-    witness: Witness = field(default_factory=Witness)
+    observer: Observer = field(default_factory=Observer)
 
     async def put_image(self, artifact: images.Artifact, name: TagName) -> None:
         for blob in (*artifact.blobs, *artifact.manifests):
@@ -67,7 +67,7 @@ class MemoryBench:
 @pytest.fixture(params=[True, False], ids=["descriptors", "no descriptors"])
 async def bench(request: pytest.FixtureRequest, nursery: trio.Nursery) -> MemoryBench:
     bench = MemoryBench(MemoryStore(has_descriptors=request.param), crc32(request.node.name.encode()))
-    nursery.start_soon(bench.store.run, bench.witness.emit)
+    nursery.start_soon(bench.store.run, bench.observer.emit)
     return bench
 
 

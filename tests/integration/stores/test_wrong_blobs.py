@@ -6,7 +6,7 @@ import pytest
 import trio
 from structlog.testing import CapturingLogger
 
-from integration.stores.conformance import Witness
+from integration.stores.conformance import Observer
 from integration.stores.fake_containerd import FakeContainerd
 from lab.process import WAIT_TIMEOUT
 from spegel_gossip.interfaces.content import PartialRemoved
@@ -31,20 +31,20 @@ class Table:
     def __init__(self, containerd: FakeContainerd, nursery: trio.Nursery) -> None:
         self.containerd = containerd
         self.wrong: list[Digest] = []
-        self.witness = Witness()
+        self.observer = Observer()
         self.store = ContainerdStore(containerd.config(), on_wrong_blob=self.wrong.append)
         self._nursery = nursery
 
     async def follow(self) -> None:
-        self._nursery.start_soon(self.store.run, self.witness.emit)
+        self._nursery.start_soon(self.store.run, self.observer.emit)
         self._nursery.start_soon(self.store.verifier.run)
-        await self.witness.until(lambda: self.store.availability().is_connected)
+        await self.observer.until(lambda: self.store.availability().is_connected)
 
     async def until_seen(self, digest: Digest) -> None:
-        await self.witness.until(lambda: digest in self.store.partials())
+        await self.observer.until(lambda: digest in self.store.partials())
 
     async def until_thrown_away(self, digest: Digest, *, times: int = 1) -> None:
-        await self.witness.until(lambda: self.witness.events.count(PartialRemoved(digest)) == times)
+        await self.observer.until(lambda: self.observer.events.count(PartialRemoved(digest)) == times)
 
     async def until_told_of(self, digest: Digest) -> None:
         await until(lambda: digest in self.wrong)

@@ -18,7 +18,7 @@ class MemoryRepositories:
     def has_provenance(self, repository, digest):
         return (repository, digest) in self.proofs
 
-    def expect(self, repository, digest, *, is_manifest, is_guest=False):
+    def expect(self, repository, digest, *, is_manifest, is_keyless=False):
         self.expected.append((repository, digest, is_manifest))
 
     def received(self, repository, digest):

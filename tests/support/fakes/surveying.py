@@ -138,7 +138,7 @@ class SurveyingCluster:
     def surveys_of(self, image):
         return [at for at, asked, _ in self.asked if asked == image]
 
-    async def open_among(self, images):
+    async def public_among(self, images):
         return [image for image in images if await self.nodes[-1].probes.access.is_public_image(image)]
 
     def fullest_bucket(self):

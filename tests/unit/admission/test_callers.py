@@ -51,7 +51,7 @@ def test_a_mirror_that_is_not_root_serves_its_own_user_and_root():
     assert [refusal_of(process(uid), node) for uid in (USER, 0, USER + 1)] == [None, None, Refusal.OTHER_USER]
 
 
-def test_a_kernel_that_names_no_owners_makes_local_clients_guests():
+def test_a_kernel_that_names_no_owners_makes_local_clients_keyless():
     node = NodeFacts(mirror=OWNERLESS)
 
     assert (refusal_of(OWNERLESS, node), is_invited(OWNERLESS, node)) == (None, False)
@@ -66,7 +66,7 @@ def test_a_kernel_that_names_no_owners_makes_local_clients_guests():
         ("10.0.0.2", False, False),
     ],
 )
-def test_in_the_pod_network_the_node_is_a_guest_and_listed_clients_are_invited(address, is_served, gets_all):
+def test_in_the_pod_network_the_node_is_keyless_and_listed_clients_are_invited(address, is_served, gets_all):
     node, caller = replace(NODE, containerd=remote("10.0.0.7"), pod_network=POD_NETWORK), remote(address)
 
     assert (refusal_of(caller, node) is None, is_invited(caller, node)) == (is_served, gets_all)

@@ -140,7 +140,7 @@ DECISIONS = {
         "a check that cannot connect": replace(FIRST, check=DROPPED),
         "a declared outage": replace(FIRST, is_declared_down=True, is_proved=None, is_contradicted=None),
         "an import under fallback": replace(IMPORT, probe=ERROR),
-        "an open image": replace(OUTAGE, policy=ResolvePolicy.PUBLIC, is_entitled=True),
+        "a public image": replace(OUTAGE, policy=ResolvePolicy.PUBLIC, is_entitled=True),
         "a known login": replace(OUTAGE, policy=ResolvePolicy.LOGIN, is_entitled=True),
         "a token error on a retry": replace(RETRY, probe=TOKEN_ERROR),
         "a retry with blocked probes": replace(RETRY, probe=ERROR, are_probes_blocked=True),

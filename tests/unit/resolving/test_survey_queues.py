@@ -61,7 +61,7 @@ async def test_many_public_images_get_cover_at_a_fraction_of_a_rate_limit(cluste
     cluster.start_with(public)
     await trio.sleep(MINUTE)
 
-    assert await cluster.open_among(public) == public
+    assert await cluster.public_among(public) == public
     assert len(cluster.asked) == len(public)
     assert cluster.most_surveys_in_a_second() <= 2
 
@@ -87,7 +87,7 @@ async def test_no_node_repeats_a_refused_survey_and_the_firewall_never_fills(
 
     assert Counter(image for _, image, _ in cluster.asked) == Counter(private)
     assert cluster.fullest_bucket() == 1
-    assert await cluster.open_among(private) == []
+    assert await cluster.public_among(private) == []
 
 
 async def test_nodes_with_images_of_their_own_share_one_pace(cluster_of):
@@ -115,11 +115,11 @@ async def test_a_refusal_is_checked_again_only_by_a_pull_after_it_has_expired(cl
     await trio.sleep(MINUTE)
     cluster.respond = lambda _: FOUND
 
-    for pause, is_open in ((0, False), (SURVEY_INTERVAL_MS / 1000, True)):
+    for pause, is_public in ((0, False), (SURVEY_INTERVAL_MS / 1000, True)):
         await trio.sleep(pause)
         cluster.nodes[1].has(ONE_PROJECT[:1], follows_pull=True)
         await trio.sleep(5)
-        assert bool(await cluster.open_among(ONE_PROJECT[:1])) == is_open
+        assert bool(await cluster.public_among(ONE_PROJECT[:1])) == is_public
 
 
 @pytest.mark.parametrize("is_public", [True, False])
@@ -135,7 +135,7 @@ async def test_an_earlier_releases_refusal_is_checked_once_more(cluster_of, is_o
         cluster.start_with([image])
         await trio.sleep(MINUTE)
 
-    assert (len(cluster.asked), await cluster.open_among([image])) == (1, [image] * is_public)
+    assert (len(cluster.asked), await cluster.public_among([image])) == (1, [image] * is_public)
 
 
 async def test_a_status_that_no_firewall_counts_causes_no_pause(cluster_of):
@@ -159,7 +159,7 @@ async def test_an_old_public_image_has_cover_within_a_minute(cluster_of, nodes, 
     cluster.start_with([*PUBLIC, *newer])
     await trio.sleep(MINUTE)
 
-    assert await cluster.open_among(PUBLIC) == PUBLIC
+    assert await cluster.public_among(PUBLIC) == PUBLIC
 
 
 async def test_a_new_pull_on_any_node_waits_for_one_miss_at_most(cluster_of):
@@ -171,7 +171,7 @@ async def test_a_new_pull_on_any_node_waits_for_one_miss_at_most(cluster_of):
     cluster.nodes[0].has(PUBLIC, follows_pull=True)
     await trio.sleep(MISS_PAUSE + 1)
 
-    assert await cluster.open_among(PUBLIC) == PUBLIC
+    assert await cluster.public_among(PUBLIC) == PUBLIC
 
 
 @pytest.mark.parametrize("nodes", [1, 5])
@@ -188,7 +188,7 @@ async def test_surveys_that_began_in_an_outage_are_repeated_after_it(cluster_of,
     cluster.respond = working
     await trio.sleep(MINUTE)
 
-    assert await cluster.open_among(public) == public
+    assert await cluster.public_among(public) == public
 
 
 async def test_a_registry_that_stays_down_is_asked_less_and_less(cluster_of):
@@ -206,7 +206,7 @@ async def test_an_image_without_a_response_backs_off_in_the_whole_cluster(cluste
 
     cluster.start_with([*PUBLIC, ONE_PROJECT[0]])
     await trio.sleep(MINUTE)
-    assert await cluster.open_among(PUBLIC) == PUBLIC
+    assert await cluster.public_among(PUBLIC) == PUBLIC
     await trio.sleep(2 * HOUR - MINUTE)
 
     assert 1 <= sum(at > HOUR for at in cluster.surveys_of(ONE_PROJECT[0])) <= 4
@@ -232,7 +232,7 @@ async def test_a_node_without_a_route_does_not_keep_the_others_from_their_survey
     cluster.nodes[1].has(PUBLIC)
     await trio.sleep(2 * MISS_PAUSE)
 
-    assert await cluster.open_among(PUBLIC) == PUBLIC
+    assert await cluster.public_among(PUBLIC) == PUBLIC
 
 
 @pytest.mark.parametrize("walled", [1, 3])
@@ -246,7 +246,7 @@ async def test_nodes_behind_a_firewall_do_not_keep_the_turn_from_a_healthy_one(c
 
     await trio.sleep((walled + 1) * 2 * MISS_PAUSE)
 
-    assert await cluster.open_among(PUBLIC) == PUBLIC
+    assert await cluster.public_among(PUBLIC) == PUBLIC
 
 
 async def test_the_turn_leaves_with_its_node(cluster_of):
@@ -258,7 +258,7 @@ async def test_the_turn_leaves_with_its_node(cluster_of):
     cluster.kill(cluster.nodes[0])
     await trio.sleep(2)
 
-    assert await cluster.open_among(PUBLIC) == PUBLIC
+    assert await cluster.public_among(PUBLIC) == PUBLIC
 
 
 async def test_a_node_that_is_still_joining_waits_for_its_peers_but_not_for_ever(cluster_of):

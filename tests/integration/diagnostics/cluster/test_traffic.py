@@ -95,25 +95,25 @@ async def test_a_cloned_state_directory_counts_once(tmp_path):
     assert ClusterTraffic(copy for node in (original, *clones) for copy in node.copies()).totals() == PULL
 
 
-async def test_a_witness_reports_a_node_that_is_gone(nursery, tmp_path):
-    keyring, witness = make_keyring(), traffic_of("b", Runtime(), tmp_path, now_ms=1)
+async def test_a_backup_reports_a_node_that_is_gone(nursery, tmp_path):
+    keyring, backup = make_keyring(), traffic_of("b", Runtime(), tmp_path, now_ms=1)
     credentials = {name: Credentials(name=name, boot=1, cluster="test", keyring=keyring) for name in "ab"}
     with (
         closing(open_peer_sockets("127.0.0.1", 0)) as sockets,
         closing(PeerClient(credentials["a"], clock=time.time)) as client,
     ):
         server = PeerServer(sockets.tcp, credentials["b"], clock=time.time)
-        server.route(TRAFFIC_PATH, witness.serve)
+        server.route(TRAFFIC_PATH, backup.serve)
         await nursery.start(server.run)
         members = [Peer("b", "", (Address("127.0.0.1", sockets.port),))]
 
-        await pull_and_stop("a", tmp_path, client=client, members=members, until=lambda: witness.copies()[1:])
+        await pull_and_stop("a", tmp_path, client=client, members=members, until=lambda: backup.copies()[1:])
         nursery.cancel_scope.cancel()
 
-    assert ClusterTraffic(witness.copies()).totals() == PULL
+    assert ClusterTraffic(backup.copies()).totals() == PULL
     now = trio.current_time()
-    assert witness.orphaned_pulls({"a"}, now) == ()
-    assert [(node, pull.state, pull.received) for node, pull in witness.orphaned_pulls((), now)] == [
+    assert backup.orphaned_pulls({"a"}, now) == ()
+    assert [(node, pull.state, pull.received) for node, pull in backup.orphaned_pulls((), now)] == [
         ("a", "done", SIZE)
     ]
-    assert witness.orphaned_pulls((), now + PULL_TTL + 1) == ()
+    assert backup.orphaned_pulls((), now + PULL_TTL + 1) == ()

@@ -130,10 +130,10 @@ async def test_a_failed_download_proves_nothing(nodes, later):
 
 
 @pytest.mark.parametrize("order", [(OWNER, TENANT, TENANT), (TENANT, OWNER)])
-async def test_a_guest_gets_no_credit_for_the_download_of_another_repository(nodes, order):
+async def test_a_keyless_client_gets_no_credit_for_the_download_of_another_repository(nodes, order):
     a = await Holder.start(nodes)
     for repository in order:
-        a.repositories.expect(repository, Digest.of(SECRET), is_manifest=False, is_guest=True)
+        a.repositories.expect(repository, Digest.of(SECRET), is_manifest=False, is_keyless=True)
 
     await a.add(PRIVATE, repository=OWNER)
     await a.add(SECRET, repository=None)

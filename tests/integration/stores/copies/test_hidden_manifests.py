@@ -57,7 +57,7 @@ async def delete(table: Table, name: str) -> None:
 
 
 def root_events(table: Table) -> list[object]:
-    events = (one for one in table.witness.events if isinstance(one, BlobAdded | BlobRemoved))
+    events = (one for one in table.observer.events if isinstance(one, BlobAdded | BlobRemoved))
     return [one for one in events if one.digest == ROOT]
 
 
@@ -78,7 +78,7 @@ async def test_a_new_listing_is_not_mistaken_for_containerds_download(table: Tab
 
     table.put(images.image(2), "registry.test/other:v1")
     table.containerd.end_subscription()
-    await table.witness.until(lambda: len(table.witness.tags) == 2)
+    await table.observer.until(lambda: len(table.observer.tags) == 2)
 
     assert root_events(table) == [BlobAdded(ROOT, IMAGE.root.size, is_hidden=True)]
 
@@ -88,14 +88,14 @@ async def test_a_pull_is_reported_and_never_withdraws_the_image(table: Table) ->
     await table.follow()
 
     table.put(IMAGE, NAME)
-    await table.witness.until(lambda: BlobAdded(ROOT, IMAGE.root.size) in table.witness.events)
+    await table.observer.until(lambda: BlobAdded(ROOT, IMAGE.root.size) in table.observer.events)
     await table.store.refresh_image(NAME)
     await delete(table, RECORD)
     collect(table, HIDDEN[0].wrapper)
-    await table.witness.until(lambda: HIDDEN[0].wrapper not in table.witness.blobs)
+    await table.observer.until(lambda: HIDDEN[0].wrapper not in table.observer.blobs)
 
     assert not table.store.hidden()
-    assert not [one for one in table.witness.events if isinstance(one, TagRemoved)]
+    assert not [one for one in table.observer.events if isinstance(one, TagRemoved)]
     assert await read_all(table.store, ROOT) == content_of(IMAGE.root)
 
 
@@ -110,13 +110,13 @@ async def test_a_manifest_that_containerd_collects_stays_until_its_last_record_g
     collect(table, ROOT)
     assert await read_all(table.store, ROOT) == content_of(IMAGE.root)
     collect(table, layer := Digest.parse(IMAGE.blobs[-1].digest))
-    await table.witness.until(lambda: layer not in table.witness.blobs)
+    await table.observer.until(lambda: layer not in table.observer.blobs)
     await delete(table, RECORD)
     assert table.store.hidden() == {ROOT}
     assert root_events(table) == [BlobAdded(ROOT, IMAGE.root.size)]
 
     await delete(table, f"{RECORD}2")
-    await table.witness.until(lambda: ROOT not in table.witness.blobs)
+    await table.observer.until(lambda: ROOT not in table.observer.blobs)
     with pytest.raises(ContentNotFoundError):
         await table.store.open(ROOT)
 
@@ -124,11 +124,11 @@ async def test_a_manifest_that_containerd_collects_stays_until_its_last_record_g
 async def test_a_lost_wrapper_withdraws_the_manifest_and_the_tag(table: Table) -> None:
     put_copy(table)
     await table.follow()
-    await table.witness.until(lambda: TAG in table.witness.tags)
+    await table.observer.until(lambda: TAG in table.observer.tags)
 
     collect(table, next(one.wrapper for one in HIDDEN if one.digest == ROOT))
 
-    await table.witness.until(lambda: ROOT not in table.witness.blobs and not table.witness.tags)
+    await table.observer.until(lambda: ROOT not in table.observer.blobs and not table.observer.tags)
 
 
 @pytest.mark.parametrize(

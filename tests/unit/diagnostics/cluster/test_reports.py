@@ -45,7 +45,7 @@ STATUS = reports.StatusReport(
             from_registry=19,
         ),
     ),
-    witnessed_pulls=(("c", PULL),),
+    orphaned_pulls=(("c", PULL),),
     probe_age_ms=16,
     early_bytes=17,
     may_keep_layers=False,

@@ -1,4 +1,4 @@
-"""Which responses open an image to every pod, which close it again, and what each policy then covers."""
+"""Which responses make an image public, which make it private again, and what each policy then covers."""
 
 from dataclasses import replace
 
@@ -45,7 +45,7 @@ UNVERIFIED_REFUSAL = changed(
 BLOCK_PAGE = changed(ERROR, outcome=ProbeOutcome.DENIED, status=403, is_block_page=True)
 
 
-async def opens(node, result, endpoints=(SERVER,)):
+async def makes_public(node, result, endpoints=(SERVER,)):
     node.result, node.endpoints = result, list(endpoints)
     node.survey(asks_for_image=True)
     await trio.sleep(1 + result.step_seconds)
@@ -53,7 +53,7 @@ async def opens(node, result, endpoints=(SERVER,)):
 
 
 @pytest.mark.parametrize(
-    ("result", "endpoints", "is_open"),
+    ("result", "endpoints", "is_public"),
     [
         (FOUND, [SERVER], True),
         (changed(FOUND, digest=ROOT), [SERVER], True),
@@ -70,23 +70,23 @@ async def opens(node, result, endpoints=(SERVER,)):
         (behind(DENIED, FOUND), [CACHE, SERVER], True),
     ],
 )
-async def test_only_a_host_that_serves_a_guest_opens_an_image(node, result, endpoints, is_open):
-    assert await opens(node, result, endpoints) == is_open
+async def test_only_a_host_that_serves_a_guest_makes_an_image_public(node, result, endpoints, is_public):
+    assert await makes_public(node, result, endpoints) == is_public
 
 
-async def test_what_a_cache_serves_is_open_only_on_the_nodes_that_use_it(start):
+async def test_what_a_cache_serves_is_public_only_on_the_nodes_that_use_it(start):
     node, peer = start(), start()
     peer.facts.elsewhere = node.facts
-    assert await opens(node, behind(FOUND), [CACHE])
+    assert await makes_public(node, behind(FOUND), [CACHE])
 
-    for peer.endpoints, is_open in (([CACHE, SERVER], True), ([SERVER], False)):
-        assert await peer.probes.access.is_public_image(IMAGE) == is_open
+    for peer.endpoints, is_public in (([CACHE, SERVER], True), ([SERVER], False)):
+        assert await peer.probes.access.is_public_image(IMAGE) == is_public
 
 
-async def test_a_cache_that_resolves_no_tags_opens_nothing(node):
+async def test_a_cache_that_resolves_no_tags_makes_nothing_public(node):
     only_for_digests = replace(CACHE, can_resolve_tags=False)
     await node.probes.access.record_served(IMAGE, only_for_digests, 1)
-    assert not await opens(node, behind(FOUND, REFUSED), [only_for_digests, SERVER])
+    assert not await makes_public(node, behind(FOUND, REFUSED), [only_for_digests, SERVER])
 
     node.result = behind(FOUND, FOUND)
     await trio.sleep(2 * MISS_PAUSE)
@@ -95,7 +95,7 @@ async def test_a_cache_that_resolves_no_tags_opens_nothing(node):
 
 
 async def test_a_caches_404_is_no_refusal_while_its_registry_is_down(node):
-    assert not await opens(node, behind(NOT_FOUND, REFUSED), [CACHE, SERVER])
+    assert not await makes_public(node, behind(NOT_FOUND, REFUSED), [CACHE, SERVER])
 
     node.result = behind(FOUND)
     await trio.sleep(2 * MISS_PAUSE)
@@ -104,7 +104,7 @@ async def test_a_caches_404_is_no_refusal_while_its_registry_is_down(node):
 
 
 @pytest.mark.parametrize(
-    ("results", "is_public", "is_open"),
+    ("results", "is_public_repository", "is_public_image"),
     [
         ([THROTTLED], False, False),
         ([FOUND, ERROR], True, True),
@@ -114,15 +114,17 @@ async def test_a_caches_404_is_no_refusal_while_its_registry_is_down(node):
         ([DENIED, NOT_FOUND, FOUND], True, True),
     ],
 )
-async def test_the_latest_answer_decides_whatever_its_clock_says(node, results, is_public, is_open):
+async def test_the_latest_answer_decides_whatever_its_clock_says(
+    node, results, is_public_repository, is_public_image
+):
     access = node.probes.access
     for number, result in enumerate(results):
         ever_earlier_ms = 100 - number
         await access.record(IMAGE, result, ever_earlier_ms)
 
     assert (await access.is_public_repository(APP), await access.is_public_image(IMAGE)) == (
-        is_public,
-        is_open,
+        is_public_repository,
+        is_public_image,
     )
 
 
@@ -132,7 +134,7 @@ async def test_containerd_asks_where_a_probe_has_never_got_through(start, result
     node = start(is_reached=False)
     node.containerd.guest_outcome = outcome
 
-    assert await opens(node, result) == (outcome is ProbeOutcome.FOUND)
+    assert await makes_public(node, result) == (outcome is ProbeOutcome.FOUND)
     assert node.containerd.asked_as_guest == [IMAGE]
 
 
@@ -144,7 +146,7 @@ async def test_a_registry_that_returns_between_the_probe_and_the_test_pull_can_h
         return GuestAnswer(ProbeOutcome.FOUND)
 
     node.containerd.ask_as_guest = find_it_back
-    assert await opens(node, REFUSED)
+    assert await makes_public(node, REFUSED)
 
     node.result = REFUSED
 
@@ -164,7 +166,7 @@ async def test_the_cluster_waits_for_each_request_of_a_refused_test_pull(start):
 
 @pytest.mark.parametrize("result", [DENIED, NOT_FOUND, THROTTLED, REFUSED, ERROR, UNVERIFIED_REFUSAL])
 async def test_neither_an_answer_nor_an_outage_costs_a_test_pull(node, result):
-    await opens(node, result)
+    await makes_public(node, result)
 
     assert node.containerd.asked_as_guest == []
 
@@ -183,7 +185,7 @@ async def test_a_pod_without_a_secret_gets_a_private_image_only_under_fallback(
     start, policy, survey, is_covered, is_declared
 ):
     node = start(policy=policy)
-    await opens(node, survey)
+    await makes_public(node, survey)
 
     node.result, node.is_declared_down = REFUSED, is_declared
 

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from fakes.lone_resolver import LAYER, ROOT, LoneResolver
-from spegel_gossip.endpoint.guests import PROBE_INTERVAL, PUBLIC_INTERVAL, Guests
+from spegel_gossip.endpoint.keyless import PROBE_INTERVAL, PUBLIC_INTERVAL, KeylessAccess
 from spegel_gossip.interfaces.declines import DeclineReason, DeferredToRegistryError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.endpoint import RegistryEndpoint
@@ -40,7 +40,7 @@ class Node:
         config = RegistryConfig(resolve_policies=ResolvePolicies.parse([f"{pattern}={policy}"]))
         self.lone = LoneResolver(config, probe=probe, endpoints_of=endpoints_of, second_opinion=None)
         self.resolver, self.parts = self.lone.resolver, self.lone.parts
-        self.guests = Guests(self.parts.upstreams, self.parts.catalog, config, has_no_key)
+        self.keyless = KeylessAccess(self.parts.upstreams, self.parts.catalog, config, has_no_key)
         nursery.start_soon(self.parts.upstreams.probes.run)
 
     async def refusal(self, name=NAME, *, is_found=True):
@@ -50,14 +50,14 @@ class Node:
             return await self.lone.manifests.get(ROOT, may_lease=False), "found"
 
         try:
-            await self.guests.manifest(name, self.lone.manifests, find)
+            await self.keyless.manifest(name, self.lone.manifests, find)
         except DeferredToRegistryError as exc:
             return exc.reason
         return None
 
     async def gets_layer(self, name=NAME, digest=LAYER):
         try:
-            await self.guests.admit_blob(pinned(name, digest))
+            await self.keyless.admit_blob(pinned(name, digest))
         except DeferredToRegistryError:
             return False
         return True
@@ -80,7 +80,7 @@ async def test_a_private_image_needs_a_policy_for_every_pod_and_a_runtime_withou
 
     assert refusals == ([None, DeclineReason.REGISTRY_DECIDES] if is_shared else [DeclineReason.NO_KEY] * 2)
     assert await node.gets_layer() == is_shared
-    assert await node.guests.keeps_from_runtime(NAME, ROOT) == (lacks_key and not is_shared)
+    assert await node.keyless.keeps_from_runtime(NAME, ROOT) == (lacks_key and not is_shared)
     assert (node.probes == 0) == (is_shared or policy == "registry")
 
 
@@ -109,7 +109,7 @@ async def test_a_name_that_the_registry_hides_is_probed_once_in_each_interval(st
 
 @pytest.mark.parametrize("outcome", [ProbeOutcome.DENIED, ProbeOutcome.NOT_FOUND], ids=["401", "404"])
 @pytest.mark.parametrize("is_found", [True, False], ids=["from a peer", "from the registry"])
-async def test_a_recorded_refusal_ends_access_although_the_guest_keeps_asking(
+async def test_a_recorded_refusal_ends_access_although_the_client_keeps_asking(
     start, autojump_clock, outcome, is_found
 ):
     node, image = start(ProbeOutcome.FOUND), pinned(NAME, ROOT)
