@@ -13,6 +13,7 @@ because tests assert bytes, counts and results rather than times.
 - `stock_registry`: the same with HTTPS, tokens and redirects to `blob_host`, which needs no hosts.toml
 - `containerd`: a containerd of any installed version; `kubelet`: pulls through CRI
 - `node`: a namespace, a containerd and a mirror; `page`: that mirror's status page
+- `buildkit`: a build in a namespace, with a new BuildKit daemon
 - `pacing`: a slow disk and a slow decompressor for a node
 - `cluster`: `Lab`, which sets up and tears down all of the above
 - `once`: asserts that the registry sent an image only once
