@@ -7,6 +7,7 @@ In the order in which a request passes through:
 
 guard               refuses other users and machines
 keyless             limits clients without the entry's key to public images
+running_pulls       lets a pull finish if that key is replaced
 server              passes requests to the application, and sends its responses
 app                 the Quart application: every route, and the error handlers
 mirror              takes a request through test pulls, logins and the pause, and declines a miss

@@ -68,6 +68,7 @@ TASKS: Final = {
     "watchdog": Task("releases pulls if the event loop is stuck"),
     "heap": Task("returns freed memory to the kernel"),
     "hosts": Task("keeps the mirror in hosts.toml"),
+    "running-pulls": Task("lets pulls finish if the entry's key is replaced"),
     "mounts": Task("restarts the mirror when the node replaces a mounted directory"),
     "containerd-config": Task("reads containerd's configuration"),
     "ledger": Task("records pulls"),

@@ -86,23 +86,37 @@ class ExposureGuard:
         return [one for one in self._exposures.values() if one.is_held(now)]
 
     def _exposing_files(self, directories: Sequence[Path]) -> list[Path]:
-        exposing: set[Path] = set()
-        unreadable: set[Path] = set()
-        for file in _unrestricted_files(directories):
-            try:
-                with file.open("rb") as opened:
-                    if self._key.is_in(opened.read(MAX_READ_BYTES)):
-                        exposing.add(file)
-            except FileNotFoundError:
-                continue
-            except OSError:
-                if file.name == HOSTS_FILE:
-                    unreadable.add(file)
+        exposing, unreadable = _search(self._key, directories)
         # A file that the mirror can no longer read may have the key. It cannot have a later key.
         if self._unreadable is not None:
             exposing |= unreadable - self._unreadable
         self._unreadable = unreadable
         return sorted(exposing)
+
+
+def hidden_certificate(key: EntryKey, directories: Sequence[Path]) -> bytes | None:
+    """Return the current key's certificate, or None if a file may expose that key. This call blocks."""
+    certificate = key.certificate
+    is_doubtful = any(_search(key, directories))
+    # A key that was replaced meanwhile may have left its file before the search got there.
+    return None if is_doubtful or certificate != key.certificate else certificate
+
+
+def _search(key: EntryKey, directories: Sequence[Path]) -> tuple[set[Path], set[Path]]:
+    """Return the files that show the key to other users, and those that may but cannot be read."""
+    exposing: set[Path] = set()
+    unreadable: set[Path] = set()
+    for file in _unrestricted_files(directories):
+        try:
+            with file.open("rb") as opened:
+                if key.is_in(opened.read(MAX_READ_BYTES)):
+                    exposing.add(file)
+        except FileNotFoundError:
+            continue
+        except OSError:
+            if file.name == HOSTS_FILE:
+                unreadable.add(file)
+    return exposing, unreadable
 
 
 def _after_exposure(earlier: _Exposures | None, file: Path, now: float) -> _Exposures:

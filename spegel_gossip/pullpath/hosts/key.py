@@ -33,20 +33,18 @@ class EntryKey:
         self.replace()
 
     def replace(self) -> None:
-        """Make a new key. The old key stops working at once, even on open connections."""
+        """Make a new key. `endpoint/running_pulls.py` says what the old key still opens."""
         self._serial += 1
         # OpenSSL finds a trusted certificate by its name. Without an address, no server can use this one.
         client = SelfSigned(ec.generate_private_key(ec.SECP256R1()), f"spegel-gossip key {self._serial}")
         self._known.append(client.certificate)
-        self._current = ssl.PEM_cert_to_DER_cert(client.certificate)
+        self.certificate = ssl.PEM_cert_to_DER_cert(client.certificate)
+        """The current key's certificate, as a client presents it."""
+
         self._secret = "".join(client.key.splitlines()[1:])[_SECRET_CHARACTERS].encode()
         self._context = self._server.server_context(clients=self._known)
         self.pem = client.certificate + client.key + self._server.certificate
         """The text for hosts.toml. containerd presents the first certificate, and trusts both."""
-
-    def is_current(self, certificate: bytes) -> bool:
-        """Return whether a client's certificate, in DER, is that of the current key."""
-        return certificate == self._current
 
     def is_in(self, content: bytes) -> bool:
         """Return whether a file has the current key, however a program has wrapped or encoded its lines."""

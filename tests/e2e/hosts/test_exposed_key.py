@@ -15,13 +15,14 @@ import pytest
 
 from kubelab.programs import program
 from lab import images
-from lab.kubelet import pull, remove
+from lab.kubelet import outcome_of, pull, pulling, remove
 from lab.line_edits import edit
 from lab.node import MIRROR_PORT, metrics_in
 from lab.process import wait_until
 from lab.registry import HOST
 from spegel_gossip.pullpath.hosts.document import certificate_in
 from spegel_gossip.pullpath.hosts.exposure import MAX_EXPOSURES
+from spegel_gossip.swarm.slots import DEFAULT_SLOTS
 
 NODES = 2
 IS_STOCK = True
@@ -51,8 +52,8 @@ def mode_of(file):
     return stat.S_IMODE(file.stat().st_mode)
 
 
-def held_by_a(lab, team="team"):
-    image = images.image(seed := next(_seeds), [100_000])
+def held_by_a(lab, team="team", layer_sizes=(100_000,)):
+    image = images.image(seed := next(_seeds), layer_sizes)
     name = lab.registry.push(image, f"{team}/app{seed}", "v1")
     assert pull(lab.nodes[0], name, SECRET).error == ""
     lab.nodes[1].wait_holders(name, "a")
@@ -118,14 +119,14 @@ def test_a_key_in_another_users_readable_file_stops_working_and_doctor_names_the
     node = lab.nodes[1]
     node.wrapper = WITHOUT_CAPABILITIES
     lab.start_nodes()
-    private = held_by_a(lab)
+    private, another = held_by_a(lab), held_by_a(lab)
 
     with connect(node, file) as opened_before:
         assert gets_layer(opened_before, *private)
         os.chown(file, 1000, -1)
         file.chmod(0o644)
         wait_until(lambda: f"{file} belongs to uid 1000" in str(node.admin("/findings")), what="the owner")
-        assert not gets_layer(opened_before, *private)
+        assert not gets_layer(opened_before, *another)
 
     with connect(node, file) as stale, connect(node, node.hosts / "_default/hosts.toml") as current:
         assert (gets_layer(stale, *private), gets_layer(current, *private)) == (False, True)
@@ -169,6 +170,31 @@ def test_each_exposed_key_is_replaced_and_no_pull_fails_in_an_outage(lab, file, 
     wait_until(lambda: f"exposing the entry's key in {file}" in node.doctor()[1], what="the warning")
     assert ("PRIVATE KEY" in file.read_text(), mode_of(file)) == (False, 0o644)
     assert pull(node, public).error == ""
+
+
+def test_a_running_private_pull_outlasts_its_key_in_an_outage(lab, file, tmp_path):
+    holder, node = lab.nodes
+    lab.start_nodes("--resolve-policy=.=login")
+    # Go keeps only two idle connections, so a third waiting layer may need a new one.
+    name, image = held_by_a(lab, layer_sizes=[2_000_000] * (DEFAULT_SLOTS + 2))
+    node.wait_covered(name)
+    lab.registry.stop()
+    shutil.copy(file, exposed := tmp_path / "exposed")
+    holder.namespace.limit_bandwidth(4)
+
+    with pulling(node, name, SECRET) as running:
+        wait_until(
+            lambda: len([*node.containerd.content.glob("ingest/*")]) >= DEFAULT_SLOTS, what="three layers"
+        )
+        sent = holder.namespace.bytes_sent()
+        wait_until(lambda: holder.namespace.bytes_sent() > sent + 500_000, what="their first bytes")
+        expose(file)
+        with connect(node, exposed) as stale:
+            assert not gets_layer(stale, name, image)
+        assert not running.done()
+        holder.namespace.lift_bandwidth_limit()
+
+        assert outcome_of(running).error == ""
 
 
 @pytest.mark.matrix
