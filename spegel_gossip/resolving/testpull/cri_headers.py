@@ -10,13 +10,18 @@ The headers may be credentials. They stay in memory, and go back only to the con
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Final
+from weakref import WeakValueDictionary
 
 import trio
 
 from spegel_gossip.oci.reference import Reference
+from spegel_gossip.probes.results import TEST_TIMEOUT
 from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.resolving.testpull.through_cri import PullTester
 from spegel_gossip.util.resources import run_in_thread
+
+HEADERS_WAIT: Final = TEST_TIMEOUT / 2
+"""Seconds until the headers count as unknown. A test then still has time for another route."""
 
 _OF_THE_CONNECTION: Final = frozenset({"host", "connection", "traceparent", "tracestate"})
 
@@ -25,18 +30,19 @@ class CriHeaders:
     def __init__(self, path: PullPath, tester: PullTester) -> None:
         self._path = path
         self._tester = tester
-        self._turn = trio.Lock()
+        self._turns: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
+        """By registry, because one registry's pull may wait for a silent host before the mirror."""
+
         self._known: tuple[int, Mapping[str, str]] | None = None
         """When containerd created its socket, and the headers that it has sent since."""
 
     async def of(self, name: Reference) -> Mapping[str, str] | None:
         """Return the headers, or None if they are unknown because CRI's pull has not reached the mirror."""
-        async with self._turn:
-            with suppress(OSError, ValueError):
+        with trio.move_on_after(HEADERS_WAIT), suppress(OSError, ValueError):
+            async with self._turns.setdefault(name.registry, trio.Lock()):
                 socket = await run_in_thread(self._path.containerd_address.stat, abandon_on_cancel=True)
                 if self._known and self._known[0] == socket.st_mtime_ns:
                     return self._known[1]
-                self._known = None
                 if (headers := await self._ask(name)) is not None:
                     self._known = socket.st_mtime_ns, headers
                 return headers

@@ -180,9 +180,11 @@ class PullTester:
         return pull.result
 
     async def first_request(self, name: Reference) -> Request | None:
-        """Return the request with which CRI begins a pull, or None if the mirror does not get one."""
-        # A host before the mirror may be silent, and the test still needs time for another route.
-        pull = _Pull(name, _NO_HOST, Route.MIRROR, trio.move_on_after(TEST_TIMEOUT / 2))
+        """Return the request with which CRI begins a pull, or None if the mirror does not get one.
+
+        The caller sets the timeout.
+        """
+        pull = _Pull(name, _NO_HOST, Route.MIRROR, trio.CancelScope())
         await self._run(pull)
         return pull.first_request
 

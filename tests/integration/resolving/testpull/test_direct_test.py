@@ -3,6 +3,7 @@
 import math
 import os
 import tomllib
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -14,7 +15,7 @@ from spegel_gossip.net.http.head import Request
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference
 from spegel_gossip.probes.results import Contact, ProbeOutcome, ProbeResult
-from spegel_gossip.resolving.testpull.cri_headers import CriHeaders, for_every_host
+from spegel_gossip.resolving.testpull.cri_headers import HEADERS_WAIT, CriHeaders, for_every_host
 from spegel_gossip.resolving.testpull.direct import TEST_HEADER, DirectTester
 from spegel_gossip.resolving.testpull.results import FailedHost, Result
 
@@ -118,20 +119,50 @@ def test_only_the_headers_of_the_mirrors_entry_are_left_out():
     assert headers == {"cookie": "a=1; b=2", "x-team": "a, b"}
 
 
-async def test_cri_is_asked_once_for_each_start_of_containerd(tmp_path):
-    (socket := tmp_path / "socket").touch()
-    teams = iter("ab")
-
-    async def first_request(_name):
-        return Request("HEAD", "/", {"x-team": next(teams), "user-agent": "containerd/2.4.4"}, 0, True)
-
+def cri_headers(socket, first_request):
+    socket.touch()
     path = SimpleNamespace(
         containerd_address=socket,
         hosts=lambda _: SimpleNamespace(has_mirror=True, mirror_headers=()),
         daemon_version=lambda: "2.4.4",
     )
-    headers = CriHeaders(path, SimpleNamespace(first_request=first_request))
+    return CriHeaders(path, SimpleNamespace(first_request=first_request))
+
+
+async def test_cri_is_asked_once_for_each_start_of_containerd(tmp_path):
+    teams = iter("ab")
+
+    async def first_request(_name):
+        return Request("HEAD", "/", {"x-team": next(teams), "user-agent": "containerd/2.4.4"}, 0, True)
+
+    headers = cri_headers(socket := tmp_path / "socket", first_request)
 
     assert [await headers.of(NAME), await headers.of(NAME)] == [{"x-team": "a"}] * 2
     os.utime(socket, (0, 0))
     assert await headers.of(NAME) == {"x-team": "b"}
+
+
+async def test_a_silent_host_before_the_mirror_costs_its_registry_one_wait_and_others_none(
+    tmp_path, virtual_time, nursery
+):
+    silent, answers = replace(NAME, registry="silent.test"), []
+
+    async def first_request(name):
+        if name == silent:
+            await trio.sleep_forever()
+        return Request("HEAD", "/", {"x-team": "a"}, 0, True)
+
+    async def ask(name):
+        answers.append(await headers.of(name))
+
+    headers = cri_headers(tmp_path / "socket", first_request)
+    for _ in range(3):
+        nursery.start_soon(ask, silent)
+    await trio.sleep(HEADERS_WAIT + 1)
+    assert len(answers) == 3
+    assert not any(answers)
+
+    nursery.start_soon(ask, silent)
+    await trio.sleep(1)
+    await ask(NAME)
+    assert answers[3:] == [{"x-team": "a"}]
