@@ -15,6 +15,7 @@ from typing import Final
 
 from spegel_gossip.diagnostics.admin.client import page_socket_path
 from spegel_gossip.interfaces.facts import FactKind
+from spegel_gossip.interfaces.pulling import TRUST_DIRECTORY
 from spegel_gossip.util.durable import replace_file
 from spegel_gossip.util.paths import is_dir
 
@@ -22,8 +23,7 @@ _TEMPORARY: Final = r"\.[0-9]+\.tmp"
 _HEX: Final = r"(?:[0-9a-f]{64}){1,2}"
 _BLOBS: Final = r"layout/blobs/sha(?:256|512)"
 _INGEST: Final = rf"layout/ingest/sha(?:256|512)-{_HEX}"
-_TRUST_DIRECTORY: Final = "trust"
-_TRUST: Final = rf"{_TRUST_DIRECTORY}/[0-9a-f]{{64}}"
+_TRUST: Final = rf"{TRUST_DIRECTORY}/[0-9a-f]{{64}}"
 
 _FILES: Final = re.compile(
     rf"""
@@ -38,7 +38,7 @@ _FILES: Final = re.compile(
 """A name stays here after the last release that writes it, because nodes keep the file."""
 
 _LAYOUT_DIRECTORIES: Final = re.compile(rf"layout|layout/blobs|layout/ingest|{_BLOBS}|{_INGEST}")
-_TRUST_DIRECTORIES: Final = re.compile(rf"{_TRUST_DIRECTORY}|{_TRUST}|{_TRUST}/_default")
+_TRUST_DIRECTORIES: Final = re.compile(rf"{TRUST_DIRECTORY}|{_TRUST}|{_TRUST}/_default")
 _LAYOUT_MARKER: Final = "layout/oci-layout"
 
 _FACTS: Final = "facts.json"
@@ -67,7 +67,7 @@ def restrict_state_files(state_dir: Path, *, layout_root: Path | None = None) ->
         try:
             if entry == layout and has_layout and _has_type(entry, stat.S_IFDIR):
                 _restrict(entry)
-            elif entry.name == _TRUST_DIRECTORY:
+            elif entry.name == TRUST_DIRECTORY:
                 _remove_own(entry, state_dir)
             elif _FILES.fullmatch(entry.name) and _has_type(entry, stat.S_IFREG):
                 if entry.suffix == ".tmp":

@@ -17,6 +17,9 @@ from spegel_gossip.oci.reference import Reference
 PULL_TIMEOUT: Final = 3_600.0
 """Seconds after which a pull is cancelled."""
 
+TRUST_DIRECTORY: Final = "trust"
+"""In the state directory. It has a directory of hosts for each running test pull."""
+
 MAX_DETAIL: Final = 600
 """The maximum number of characters kept from a pull's error message. The end is kept, as it has the cause."""
 

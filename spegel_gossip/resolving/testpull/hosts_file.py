@@ -15,14 +15,12 @@ from typing import Final
 
 import trio
 
+from spegel_gossip.interfaces.pulling import TRUST_DIRECTORY
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.pullpath.hosts.disk import HOSTS_FILE
 from spegel_gossip.pullpath.hosts.plan import DEFAULT_FOLDER
 from spegel_gossip.util.node_files import NODE_ROOT, is_in_pod
 from spegel_gossip.util.resources import run_in_thread
-
-TRUST_DIRECTORY: Final = "trust"
-"""In the state directory. It has a directory of hosts for each running test."""
 
 REMOVAL_WAIT: Final = 1.0
 """Seconds that a test waits for its file to be deleted. At the limit, the deletion goes on in its thread."""

@@ -48,12 +48,13 @@ def with_parents(names):
 
 
 def test_every_state_file_that_the_source_names_is_deleted(tmp_path):
-    sources = [path.read_text() for path in Path(spegel_gossip.__file__).parent.rglob("*.py")]
-    names = {
-        re.search(rf'^{constant}\b.* = "(.+)"', text, re.MULTILINE)[1]
-        for text in sources
-        for constant in re.findall(r"state_dir / ([A-Z_]+)", text)
-    }
+    source = "".join(path.read_text() for path in Path(spegel_gossip.__file__).parent.rglob("*.py"))
+    values = [
+        re.findall(rf'^{constant}\b.* = "(.+)"', source, re.MULTILINE)
+        for constant in re.findall(r"state_dir / ([A-Z_]+)", source)
+    ]
+    assert all(values)
+    names = {name for found in values for name in found}
     fill(tmp_path)
     make(tmp_path, [*names - {"trust"}, f"trust/{DIGEST.hex}/_default/hosts.toml"])
 
