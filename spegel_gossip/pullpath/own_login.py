@@ -6,7 +6,7 @@ A wrong answer would give one login the grants of another, so every doubt makes 
 import base64
 import json
 import secrets
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -14,11 +14,15 @@ from urllib.parse import urlsplit
 
 from spegel_gossip.interfaces.pulling import PullLogin
 from spegel_gossip.oci.endpoint import RegistryEndpoint
+from spegel_gossip.oci.reference import Reference
 from spegel_gossip.probes.login import NO_LOGIN, UNREADABLE_LOGIN, LoginIdentity, login_key
 from spegel_gossip.pullpath.containerd_config.configuration import read_once
 from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.util.resources import run_in_thread
 from spegel_gossip.util.textfiles import lowercase_keys
+
+type AskForHeaders = Callable[[Reference], Awaitable[Mapping[str, str] | None]]
+"""Returns the headers that CRI adds to each request, or None if they are unknown."""
 
 type _Credentials = tuple[bytes, bytes, bytes]
 """A username, a password and an identity token."""
@@ -33,18 +37,29 @@ class OwnLogins:
         """An unread header or certificate may authorize the pull, so no other process shares this key."""
 
     async def of(self, registry: str) -> LoginIdentity:
-        return await run_in_thread(self._read, registry, abandon_on_cancel=True)
+        login = await run_in_thread(self._read, registry, abandon_on_cancel=True)
+        return login or self._with_unknown_settings
 
-    def _read(self, registry: str) -> LoginIdentity:
+    async def host_key(self, name: Reference, ask_cri: AskForHeaders) -> str:
+        """Return what binds a secret's grant. If the `registry` table is unknown, CRI shows its headers."""
+        login = await run_in_thread(self._read, name.registry, abandon_on_cancel=True)
+        if login is None and (headers := await ask_cri(name)) is not None:
+            table = {"headers": {one: value.split(", ") for one, value in headers.items() if one != "accept"}}
+            login = await run_in_thread(self._read, name.registry, table, abandon_on_cancel=True)
+        return (login or self._with_unknown_settings).host_key
+
+    def _read(self, registry: str, shown: Mapping[str, Any] | None = None) -> LoginIdentity | None:
+        """Return None if only the `registry` table is unknown. `shown` takes that table's place."""
         try:
-            table, hosts = self._registry_table(), self._path.hosts(registry)
+            table, hosts = shown or self._registry_table(), self._path.hosts(registry)
             login = login_in(table or {}, registry, hosts.endpoints)
         except OSError, ValueError, AttributeError:
             return self._with_unknown_settings
         if not (hosts.has_mirror or self._path.knows_hosts(registry)):
             return self._with_unknown_settings
-        is_whole = table is not None and hosts.has_mirror
-        return login if is_whole else replace(UNREADABLE_LOGIN, host_key=login.host_key)
+        if table is None:
+            return None
+        return login if hosts.has_mirror else replace(UNREADABLE_LOGIN, host_key=login.host_key)
 
     def _registry_table(self) -> Mapping[str, Any] | None:
         path = self._path

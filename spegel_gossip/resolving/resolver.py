@@ -401,8 +401,11 @@ class Resolver:
         return situation, decision, manifest
 
     async def effective_login(self, name: Reference, seen: LoginIdentity) -> LoginIdentity:
-        own = await self._logins.own_login(name.registry) if self._logins else NO_LOGIN
-        return own if seen == NO_LOGIN else replace(seen, host_key=own.host_key)
+        if self._logins is None:
+            return seen
+        if seen == NO_LOGIN:
+            return await self._logins.own_login(name.registry)
+        return replace(seen, host_key=await self._logins.host_key(name))
 
     async def has_login_cover(self, image: Reference, login: LoginIdentity) -> bool:
         """Return whether a pull with this login has the entitlement that the policy `login` demands."""

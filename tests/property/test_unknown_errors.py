@@ -121,7 +121,10 @@ def opinion_of(containerd, state_dir, *, release, may_redirect, hosts, own):
         has_transfer_service=lambda: not release.startswith("1."),
     )
     return ContainerdOpinion(
-        path, containerd.tester, DirectTester(containerd, state_dir, cri_headers), own_login
+        path,
+        containerd.tester,
+        DirectTester(containerd, state_dir, cri_headers),
+        SimpleNamespace(of=own_login),
     )
 
 

@@ -2,7 +2,8 @@
 
 containerd's files cannot tell: the mirror may not see them all, and containerd reads them only when it
 starts. Nor can the requests that pass the mirror, because those of `ctr` look like a pod's. So the mirror
-begins a pull through CRI, and ends it as soon as it reaches the mirror.
+begins a pull through CRI, and ends it as soon as it reaches the mirror. A direct test sends these headers,
+and they bind the grants of pull secrets (`pullpath/own_login.py`).
 
 The headers may be credentials. They stay in memory, and go back only to the containerd that has sent them.
 """

@@ -8,7 +8,7 @@ The hosts.toml is in the state directory, which must have the same path on the n
 that it cannot see or parse, and asks the registry's default host instead. So each test checks the file first.
 """
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -24,6 +24,7 @@ from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.probes.login import NO_LOGIN, LoginIdentity
 from spegel_gossip.probes.results import NO_RESULT, Contact
 from spegel_gossip.pullpath.hosts.values import RegistryUrl
+from spegel_gossip.pullpath.own_login import AskForHeaders
 from spegel_gossip.resolving.testpull.hosts_file import hosts_file, temporary_hosts
 from spegel_gossip.resolving.testpull.results import (
     FailedHost,
@@ -60,12 +61,7 @@ class InexactTestError(PullFailedError):
 
 
 class DirectTester:
-    def __init__(
-        self,
-        resolver: NameResolver,
-        state_dir: Path,
-        cri_headers: Callable[[Reference], Awaitable[Mapping[str, str] | None]],
-    ) -> None:
+    def __init__(self, resolver: NameResolver, state_dir: Path, cri_headers: AskForHeaders) -> None:
         self._resolver = resolver
         self._state_dir = state_dir
         self.cri_headers = cri_headers

@@ -35,7 +35,6 @@ A test pull can miss that a host has moved in these cases:
   page.
 """
 
-from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -64,6 +63,7 @@ from spegel_gossip.probes.results import (
     ResolveStep,
 )
 from spegel_gossip.pullpath.model import PullPath
+from spegel_gossip.pullpath.own_login import OwnLogins
 from spegel_gossip.resolving.testpull.direct import DirectTester
 from spegel_gossip.resolving.testpull.refusals import Refusals
 from spegel_gossip.resolving.testpull.results import AS_GUEST, FailedHost, Result, Route
@@ -109,21 +109,18 @@ _GUEST_OUTCOMES: Final = {
 class ContainerdOpinion:
     """A `LoginTester`, whose `ask` is a `SecondOpinion`."""
 
-    def __init__(
-        self,
-        path: PullPath,
-        tester: PullTester,
-        direct: DirectTester,
-        own_login: Callable[[str], Awaitable[LoginIdentity]],
-    ) -> None:
+    def __init__(self, path: PullPath, tester: PullTester, direct: DirectTester, logins: OwnLogins) -> None:
         self._path = path
         self.tester = tester
         self.direct = direct
-        self._own_login = own_login
+        self._logins = logins
         self._refusals = Refusals()
 
     async def own_login(self, registry: str) -> LoginIdentity:
-        return await self._own_login(registry)
+        return await self._logins.of(registry)
+
+    async def host_key(self, name: Reference) -> str:
+        return await self._logins.host_key(name, self.direct.cri_headers)
 
     def accepted(self, registry: str, login_key: str) -> None:
         self._refusals.accepted(registry, login_key)

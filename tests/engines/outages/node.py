@@ -81,9 +81,8 @@ class ResolvingNode:
         path.is_running = lambda: has_cri
         path.has_transfer_service, path.is_redirect_allowed = lambda: release >= 2, _is_allowed
         direct = DirectTester(self, registry.directory, self._cri_headers)
-        opinion = ContainerdOpinion(
-            path, SimpleNamespace(pull=self._test_through_cri), direct, self._own_login
-        )
+        own = SimpleNamespace(of=self._own_login, host_key=self._host_key)
+        opinion = ContainerdOpinion(path, SimpleNamespace(pull=self._test_through_cri), direct, own)
         self._mirror = LoneResolver(
             RegistryConfig(resolve_policies=ResolvePolicies.parse([f".={policy}"])),
             probe=prober.probe,
@@ -98,6 +97,9 @@ class ResolvingNode:
 
     async def _own_login(self, _registry):
         return _OWN_LOGIN if self._logins == "own" else NO_LOGIN
+
+    async def _host_key(self, name, _ask_cri):
+        return (await self._own_login(name.registry)).host_key
 
     async def pull(self, repository, *, has_secret=True, retry=0, meanwhile=None):
         """`meanwhile` runs between the manifest and the layers of a pull that the cluster has resolved."""

@@ -4,6 +4,7 @@ import pytest
 import trio
 
 from fakes.configured_containerd import ConfiguredContainerd
+from spegel_gossip.oci.reference import Reference
 from spegel_gossip.probes.login import NO_LOGIN, UNREADABLE_LOGIN, LoginIdentity, login_key
 from spegel_gossip.pullpath.model import PullPath
 from spegel_gossip.pullpath.own_login import OwnLogins
@@ -97,11 +98,27 @@ async def test_unreadable_settings_keep_a_secrets_grant_from_every_other_node(no
     assert again == first  # Each new key would cost a slow hash, and displace another login's grant.
 
 
-async def test_the_headers_in_hosts_toml_bind_grants_even_if_containerds_file_is_unreadable(node):
-    logins = [await node("[", f'[header]\nx-api-key = "{key}"').of("docker.io") for key in "ab"]
+async def host_key(logins, shown=None):
+    async def ask_cri(_name):
+        return shown
 
-    assert logins == [UNREADABLE_LOGIN] * 2
-    assert len({"", *(login.host_key for login in logins)}) == 3
+    return await logins.host_key(Reference.parse("team/app"), ask_cri)
+
+
+@pytest.mark.parametrize("hosts", ["", '[header]\nx-site = "a"'])
+async def test_the_headers_that_cri_shows_bind_grants_as_those_in_a_readable_file_do(node, hosts):
+    config = f'[{TABLE}.headers]\nX-Key = ["a", "b"]'
+    read = [await host_key(node(one, hosts), {"unused": "1"}) for one in ("", config)]
+
+    shown = [await host_key(node("[", hosts), {"accept": "*/*"} | one) for one in ({}, {"x-key": "a, b"})]
+
+    assert shown == read
+    assert read[0] != read[1]
+    assert bool(read[0]) == bool(hosts)
+
+
+async def test_headers_that_are_neither_read_nor_shown_keep_a_secrets_grant_from_every_other_node(node):
+    assert len({"", await host_key(node("[")), await host_key(node("["))}) == 3
 
 
 async def test_a_file_that_containerd_may_not_have_read_gives_no_login(node, tmp_path):
@@ -156,8 +173,8 @@ async def test_a_new_login_counts_once_containerd_has_restarted(node, tmp_path):
     [
         ({"containerd": {"status": None}}, NO_LOGIN, True),
         ({"configuration": None}, NO_LOGIN, True),
-        ({"configuration": lambda: None}, UNREADABLE_LOGIN, True),
-        ({"containerd": {"deprecated": ()}}, UNREADABLE_LOGIN, True),
+        ({"configuration": lambda: None}, UNREADABLE_LOGIN, False),
+        ({"containerd": {"deprecated": ()}}, UNREADABLE_LOGIN, False),
         ({"port": 1}, UNREADABLE_LOGIN, False),
         ({"port": 1, "containerd": {"status": None}}, UNREADABLE_LOGIN, True),
     ],

@@ -104,6 +104,7 @@ class MirrorUnderTest:
         )
         logins = SimpleNamespace(
             own_login=self._own_login,
+            host_key=self._host_key,
             accepted=lambda *_: None,
             ask_as_guest=self._ask_as_guest,
             pull_again=self._pull_again,
@@ -167,6 +168,9 @@ class MirrorUnderTest:
 
     async def _own_login(self, _registry):
         return self.login
+
+    async def _host_key(self, _name):
+        return self.login.host_key
 
     async def _ask_as_guest(self, _image, _untested):
         return GuestAnswer(ProbeOutcome.FAILED)

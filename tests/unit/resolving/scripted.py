@@ -164,6 +164,9 @@ class ScriptedContainerd:
     async def own_login(self, _registry):
         return self.login
 
+    async def host_key(self, _name):
+        return self.login.host_key
+
     async def probe(self, _name, repeats, _on_progress):
         self.tested_logins.append(repeats.login)
         await trio.sleep(A_MOMENT)
