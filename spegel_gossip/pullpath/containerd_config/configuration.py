@@ -96,6 +96,16 @@ class Configuration:
         return self.reported is None and self.unseen is not None
 
     @property
+    def caveat(self) -> str:
+        """What a remedy must add if it rests on the files."""
+        if self.unseen is None:
+            return ""
+        return (
+            f". The mirror does not know all of containerd's settings ({self.unseen.reason}), "
+            "so check that no other file overrides this one"
+        )
+
+    @property
     def doubtful_directories(self) -> list[Path]:
         """The later directories of a list that containerd seems to ignore, by files that may not be its own.
 

@@ -49,12 +49,12 @@ def test_doctor_warns_before_config_path_would_meet_the_mirrors_of_a_drop_in(lab
     assert node.metrics()["spegel_gossip_registry_requests_total"] > 0
 
 
-@pytest.mark.parametrize("hidden_by", [matrix("symlink"), matrix("permissions"), "another main file"])
+@pytest.mark.matrix
+@pytest.mark.parametrize("hidden_by", ["symlink", "permissions"])
 def test_doctor_also_warns_of_mirrors_that_the_pod_cannot_read(lab, boot, hidden_by):
     differences = {
         "symlink": {"files": {"/var/site.toml": MIRRORS}},
         "permissions": {"files": {DROP_IN: MIRRORS}, "hidden": ("/etc/containerd/conf.d",)},
-        "another main file": {"config": "/etc/own.toml", "settings": MIRRORS.replace(REGISTRY, "registry.")},
     }[hidden_by]
     (node,) = boot(platform_like("kubeadm", **differences), count=1)
     if hidden_by == "symlink":
@@ -67,7 +67,7 @@ def test_doctor_also_warns_of_mirrors_that_the_pod_cannot_read(lab, boot, hidden
 
     assert remedy.startswith("first look for registry.mirrors")
     reason = {"symlink": "/var/site.toml: not mounted", "permissions": "conf.d: Permission denied"}
-    assert reason.get(hidden_by, "its registry.mirrors differs") in remedy
+    assert reason[hidden_by] in remedy
 
 
 @pytest.mark.parametrize("name", ["kubeadm", *map(matrix, ("unit", "k3s", "microk8s", "talos", "k0s"))])

@@ -50,10 +50,12 @@ async def test_no_remedy_sets_config_path_beside_mirrors_that_are_in_no_visible_
 
     findings = [*watcher.findings()]
 
-    remedies = [watcher.bypass_remedy(), *(one.remedy for one in findings)]
-    (advice,) = [one for one in remedies if "config_path =" in one]
-    assert advice.startswith("first look for registry.mirrors")
-    assert "NotReady" in advice
+    (bypass,) = [one for one in findings if "config_path =" in one.remedy]
+    assert bypass.level is Level.FAIL
+    for advice in (bypass.remedy, watcher.bypass_remedy()):
+        if "config_path =" in advice:
+            assert advice.startswith("first look for registry.mirrors")
+            assert "NotReady" in advice
     assert not any(one.diff for one in findings)
     assert watcher.check_has_mirrors() is None
 
@@ -77,6 +79,21 @@ def test_a_remedy_that_rests_on_some_of_the_files_says_so(tmp_path, config_path)
 
     assert [one.level for one in findings] == [Level.WARN, Level.FAIL, Level.FAIL]
     assert all("gone.toml" in one.remedy for one in findings[1:])
+
+
+@pytest.mark.parametrize(
+    ("settings", "status", "words"),
+    [
+        ('snapshotter = "soci"', {}, "SOCI"),
+        (f'{MIRRORS}registry.config_path = "/a"', None, "without its CRI plugin"),
+    ],
+)
+def test_so_do_the_remedies_for_a_snapshotter_and_for_a_conflict(tmp_path, settings, status, words):
+    configuration = ConfiguredContainerd(tmp_path, status=status).start(f"{PARTIAL}{CRI}{settings}")
+
+    (finding,) = [one for one in check_configuration(configuration, []) if words in one.summary]
+
+    assert "gone.toml" in finding.remedy
 
 
 @pytest.mark.parametrize(("imports", "levels"), [("", [Level.OK] * 2), (PARTIAL, [Level.WARN])])
