@@ -21,7 +21,7 @@ start_lane builds 19 \
 need_lab "cc=gcc libc6-dev" promtool=prometheus chromium=chromium chromedriver=chromium-driver
 step "sh scripts/test"
 join_lane builds
-step "sh scripts/make containerd 2.4.4 && sh scripts/make helm"
+step "sh scripts/make helm"
 # Two steps copy the package, in which no other may then be writing bytecode.
 "$venv/bin/python" -m compileall -q spegel_gossip
 
