@@ -9,6 +9,8 @@ home: https://github.com/spegel-gossip/spegel-gossip
 sources: [https://github.com/spegel-gossip/spegel-gossip]
 keywords: [registry, mirror, p2p, containerd]
 annotations:
+  # kubeVersion has no upper bound, so that a new Kubernetes does not block an upgrade of the chart.
+  spegel-gossip/supported-kubernetes: 1.26 to 1.38
   # scripts/make release sets these, and the chart's notes read them.
   spegel-gossip/downloads: ""
   spegel-gossip/unpublished-image: ""

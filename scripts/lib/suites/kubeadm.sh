@@ -4,7 +4,7 @@
 # machine, which needs root, micromamba and Go 1.27.
 #   scripts/test kubeadm [PYTEST OPTIONS]     -m "" includes the long cases; --kubernetes kubeadm-ipv6 is IPv6 only
 #   scripts/test kubeadm FILE...              only these tests, without building Spegel and the previous release
-#   scripts/test kubeadm VERSION [ARGUMENTS]  on this release of Kubernetes, such as 1.37.2, which it builds first
+#   scripts/test kubeadm VERSION [ARGUMENTS]  on this release of Kubernetes, such as 1.38.0, which it builds first
 export CI=true # a skipped test is a failure
 need_lab etcd=etcd-server promtool=prometheus
 [ -x /opt/cni/bin/bridge ] || need_packages /usr/lib/cni/bridge=containernetworking-plugins

@@ -2,12 +2,12 @@
 #
 # Installs conda-forge's Kubernetes, Helm and CoreDNS into .tools/, and builds containerd with its shim, unless they exist.
 # Takes two minutes. Needs micromamba, Go 1.27 and the Go module proxy.
-#   scripts/make kubeadm [VERSION]     also builds this release of Kubernetes, such as 1.37.2, in about 35 CPU minutes
+#   scripts/make kubeadm [VERSION]     also builds this release of Kubernetes, such as 1.38.0, in about 35 CPU minutes
 . scripts/lib/go.sh
 packaged=1.34.3
 version=${1:-$packaged}
 containerd=2.4.4
-echo "$version" | grep -Eqx '1\.[0-9]+\.[0-9]+' || fail "'$version' is no release of Kubernetes. Write it as 1.37.2."
+echo "$version" | grep -Eqx '1\.[0-9]+\.[0-9]+' || fail "'$version' is no release of Kubernetes. Write it as 1.38.0."
 
 # build_kubernetes: builds the programs of $version from its Go module.
 build_kubernetes() {
