@@ -21,10 +21,10 @@ define_step seeds "$suite seeds"
 define_step newest-packages "$suite newest-packages"
 define_step newest-containerd "$suite newest-containerd"
 define_parts e2e 3 "$make splitting-containerd" "$make docker" "$make skopeo" "$make registries" "$make spegel" \
-    "PATH=\"\$PWD/.tools/docker:\$PATH\" $suite e2e others -m '' --ignore=$neighbours"
+    "$make nerdctl 2.4.5" "PATH=\"\$PWD/.tools/docker:\$PATH\" $suite e2e others -m '' --ignore=$neighbours"
 define_step herds "$suite e2e herds -m ''"
 define_version_steps differs_by_version
-define_step clients "$make containerd 2.4.4" "$make docker" "$make nerdctl 2.2.2" "$make nerdctl 2.4.2" \
+define_step clients "$make containerd 2.4.4" "$make docker" "$make nerdctl 2.2.2" "$make nerdctl 2.4.5" \
     "PATH=\"\$PWD/.tools/docker:\$PATH\" $pytest $neighbours"
 define_step twin "$make containerd 2.1.9" "$make containerd 2.4.4" "$make helm" "$pytest -n 4 --timeout 1200 tests/twin"
 define_step twin-grid "$suite twin tests/twin/grid.py 101-112 --policy fallback"

@@ -2,9 +2,9 @@
 #
 # Builds nerdctl from its Go module into .tools/nerdctl-VERSION, unless it exists. Takes three CPU minutes, and needs
 # Go 1.27 and the Go module proxy. kubespray ships 2.2.2.
-#   scripts/make nerdctl 2.2.2
+#   scripts/make nerdctl 2.4.5
 . scripts/lib/go.sh
-[ $# -eq 1 ] || fail "usage: scripts/make nerdctl VERSION, for instance 2.2.2"
+[ $# -eq 1 ] || fail "usage: scripts/make nerdctl VERSION, for instance 2.4.5"
 version=$1
 module=github.com/containerd/nerdctl/v2
 build_nerdctl() {

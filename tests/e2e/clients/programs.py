@@ -16,6 +16,11 @@ CERTS, DOCKER_CERTS = "/etc/containerd/certs.d", "/etc/docker/certs.d"
 
 _COPIED = ("passwd", "group", "nsswitch.conf", "os-release", "ld.so.cache", "hosts")
 
+NEWEST_NERDCTL = "2.4.5"
+
+KUBESPRAYS_NERDCTL = "2.2.2"
+"""It looks up a pull's directory itself, which the aliases exist for. From 2.3, containerd does that."""
+
 
 def make_etc(node):
     """Return a new, minimal /etc for a node."""
@@ -64,7 +69,7 @@ class Client:
 
 
 class Nerdctl(Client):
-    def __init__(self, node, version):
+    def __init__(self, node, version=NEWEST_NERDCTL):
         super().__init__(node)
         self._program = TOOLS / f"nerdctl-{version}/nerdctl"
         if not self._program.exists():

@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from e2e.clients.programs import CERTS, DOCKER_CERTS, Ctr, Nerdctl, succeeds
+from e2e.clients.programs import CERTS, DOCKER_CERTS, KUBESPRAYS_NERDCTL, Ctr, Nerdctl, succeeds
 from e2e.clients.site_node import OFFLINE, SITE
 from kube.documents import code_block
 from lab.built import previous_mirror, previous_release
@@ -27,7 +27,7 @@ def test_nerdctl_keeps_the_sites_mirror_and_a_pod_that_spells_out_the_port_keeps
     files = place.tree()
     place.install()
 
-    Nerdctl(place.node, "2.2.2").pull(place.new_image(place.site))
+    Nerdctl(place.node, KUBESPRAYS_NERDCTL).pull(place.new_image(place.site))
     outcome = pull(place.node, place.new_image(place.lab.registry, host=f"{HOST}:443"))
 
     assert outcome.image_id, outcome.error
@@ -39,7 +39,7 @@ def test_nerdctl_keeps_the_sites_mirror_and_a_pod_that_spells_out_the_port_keeps
 @pytest.mark.matrix
 def test_nerdctl_keeps_docker_hubs_hosts_in_dockers_directory(site_node):
     place = site_node()
-    client = Nerdctl(place.node, "2.2.2")
+    client = Nerdctl(place.node, KUBESPRAYS_NERDCTL)
     place.write(DOCKER_CERTS, "docker.io", {"hosts.toml": OFFLINE["site as server"]})
     place.install()
 
@@ -61,11 +61,9 @@ def test_a_default_folder_that_the_mirror_withholds_does_not_fail_the_test_pulls
 
 
 @pytest.mark.matrix
-@pytest.mark.parametrize(
-    ("version", "own_password"), [("2.2.2", None), ("2.4.5", "weak"), ("2.4.5", PASSWORD)]
-)
+@pytest.mark.parametrize("own_password", [None, "weak", PASSWORD])
 def test_nerdctls_pull_opens_a_private_image_to_pods_only_if_containerds_login_gets_it(
-    site_node, monkeypatch, lab, version, own_password
+    site_node, monkeypatch, lab, own_password
 ):
     if own_password:
         table = f'[plugins."io.containerd.cri.v1.images".registry.configs."{HOST}".auth]'
@@ -73,7 +71,7 @@ def test_nerdctls_pull_opens_a_private_image_to_pods_only_if_containerds_login_g
         monkeypatch.setattr(lab.nodes[0].containerd, "more_config", login)
     place = site_node()
     place.install("--resolve-policy=.*=login")
-    client, name = Nerdctl(place.node, version), place.new_image(place.lab.registry, repository="team/app")
+    client, name = Nerdctl(place.node), place.new_image(place.lab.registry, repository="team/app")
     client.keep_login(USER, PASSWORD)
     client.pull(name)
     wait_until(lambda: place.node.admin("/explain", image=name).get("stored"), what="the image")
@@ -110,7 +108,7 @@ def test_nerdctl_follows_the_original_after_sed_has_edited_all_files(
     site_node, in_place, is_from_previous_release
 ):
     place = site_node()
-    client, new_image = Nerdctl(place.node, "2.2.2"), partial(place.new_image, place.site)
+    client, new_image = Nerdctl(place.node, KUBESPRAYS_NERDCTL), partial(place.new_image, place.site)
     place.write(CERTS, HOST, {"hosts.toml": '[host."https://127.0.0.1:1"]\n'})
     place.install(environment=previous_mirror() if is_from_previous_release else {})
     place.node.kill()
@@ -130,7 +128,7 @@ def test_nerdctl_follows_the_original_after_sed_has_edited_all_files(
 @pytest.mark.matrix
 def test_the_manuals_command_repairs_a_node_whose_mirror_was_killed_for_good(site_node, tmp_path):
     place = site_node()
-    client, name = Nerdctl(place.node, "2.2.2"), place.new_image(place.site)
+    client, name = Nerdctl(place.node, KUBESPRAYS_NERDCTL), place.new_image(place.site)
     place.write(CERTS, HOST, {"hosts.toml": '[host."https://127.0.0.1:1"]\n'})
     place.write(CERTS, "own.lab_443_", {"ca.crt": place.registry_ca})
     place.install()

@@ -6,7 +6,16 @@ from functools import partial
 
 import pytest
 
-from e2e.clients.programs import CERTS, DOCKER_CERTS, Ctr, Docker, Nerdctl, succeeds
+from e2e.clients.programs import (
+    CERTS,
+    DOCKER_CERTS,
+    KUBESPRAYS_NERDCTL,
+    NEWEST_NERDCTL,
+    Ctr,
+    Docker,
+    Nerdctl,
+    succeeds,
+)
 from e2e.clients.site_node import FORMS, OFFLINE, SITE
 from lab.front import Front
 from lab.kubelet import pull
@@ -21,8 +30,8 @@ SINCE = "2.4.4"
 
 BOTH_DIRECTORIES = f"{CERTS}:{DOCKER_CERTS}"
 CLIENTS = {
-    "nerdctl 2.2": partial(Nerdctl, version="2.2.2"),
-    "nerdctl 2.4": partial(Nerdctl, version="2.4.2"),
+    "nerdctl 2.2": partial(Nerdctl, version=KUBESPRAYS_NERDCTL),
+    "nerdctl 2.4": Nerdctl,
     "ctr": Ctr,
     "Docker": Docker,
 }
@@ -115,7 +124,7 @@ def test_results_are_those_of_a_node_without_the_mirror(site_node, client_name, 
 
 def test_nerdctl_keeps_the_settings_in_dockers_directory(site_node):
     place = site_node(trusts_registry=False)
-    client = Nerdctl(place.node, "2.2.2")
+    client = Nerdctl(place.node, KUBESPRAYS_NERDCTL)
     place.write(DOCKER_CERTS, HOST, {"ca.crt": place.registry_ca})
     before = results_of(place, client, HOST)
 
@@ -129,7 +138,7 @@ def test_nerdctl_keeps_the_settings_in_dockers_directory(site_node):
 def test_nerdctl_follows_the_operator_where_config_path_is_a_link(site_node):
     both = BOTH_DIRECTORIES
     place = site_node(config_path=both)
-    client, files = Nerdctl(place.node, "2.2.2"), place.tree()
+    client, files = Nerdctl(place.node, KUBESPRAYS_NERDCTL), place.tree()
     place.node.cli(
         "hosts",
         "write",
@@ -241,7 +250,7 @@ def test_docker_is_not_sent_to_a_server_that_only_the_kubelets_directory_names(s
 
 def test_nerdctl_uses_the_cache_and_the_ca_in_dockers_directory(site_node):
     place = site_node(trusts_registry=False)
-    client, registry = Nerdctl(place.node, "2.2.2"), place.lab.registry
+    client, registry = Nerdctl(place.node, KUBESPRAYS_NERDCTL), place.lab.registry
     settings = f'ca = "ca.crt"\n[host."https://{SITE}"]\n'
     place.write(DOCKER_CERTS, HOST, {"ca.crt": place.registry_ca, "hosts.toml": settings})
     place.install()
@@ -272,7 +281,7 @@ def test_dockers_wrong_password_is_refused_as_often_as_with_no_mirror(site_node,
     client.log_out()
 
 
-@pytest.mark.parametrize("version", ["2.2.2", "2.4.2"])
+@pytest.mark.parametrize("version", [KUBESPRAYS_NERDCTL, NEWEST_NERDCTL])
 def test_nerdctl_cannot_log_in_at_a_registry_that_does_not_exist(site_node, version):
     place = site_node()
     place.install()
@@ -290,7 +299,7 @@ def test_the_secret_of_a_pod_that_spells_out_the_port_reaches_no_plain_http_host
 
     assert passwords_at(plain_host) == []
     assert ["plain HTTP" in one for one in place.problems() if "_default" in one] == [True]
-    Nerdctl(place.node, "2.2.2").pull(place.new_image(place.lab.registry))
+    Nerdctl(place.node, KUBESPRAYS_NERDCTL).pull(place.new_image(place.lab.registry))
     assert [one for one in plain_host.requests if "+unknown" in one.headers["User-Agent"]]
 
 
