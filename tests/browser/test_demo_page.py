@@ -22,6 +22,8 @@ from spegel_gossip.cli.demo.image import make_image
 from spegel_gossip.client.errors import NotThereError
 from spegel_gossip.oci.reference import Reference, TagName
 
+pytestmark = pytest.mark.matrix
+
 SIZE = 6_000_000
 
 
@@ -140,7 +142,6 @@ def test_a_missing_tag_has_no_roll_out_and_a_stopped_pull_is_no_holder(demo):
     demo.page.type("pattern", "")
 
 
-@pytest.mark.matrix
 def test_the_images_are_described_as_the_demos_clients_get_them_in_an_outage(demo):
     first, second, third, _ = demo.nodes
     (name, digest), (latest, _) = demo.push("outage:v1"), demo.push("outage:latest")

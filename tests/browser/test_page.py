@@ -415,7 +415,15 @@ def test_a_page_over_the_viewer_limit_resumes_when_another_closes(stage: Stage) 
     stage.wait_for("ready", "ready")
 
 
-@pytest.mark.parametrize("scene", ["gaps", "busy", "broken", "thousand"])
+@pytest.mark.parametrize(
+    "scene",
+    [
+        pytest.param("gaps", marks=pytest.mark.matrix),
+        "busy",
+        "broken",
+        pytest.param("thousand", marks=pytest.mark.matrix),
+    ],
+)
 def test_the_page_is_legible_at_every_width_and_colour_scheme(stage: Stage, scene: str) -> None:
     stage.show(scene)
     for width in (1200, 360):

@@ -8,7 +8,8 @@ from lab.cluster import Lab, missing_for_lab
 from lab.containerd import BOTH, NEWEST, ContainerdMissingError
 
 
-@pytest.mark.parametrize("seed", [12, 2078])  # These two draw nearly every kind of fault.
+# These two draw nearly every kind of fault.
+@pytest.mark.parametrize("seed", [12, pytest.param(2078, marks=pytest.mark.matrix)])
 def test_pulls_end_as_without_a_mirror_during_random_faults(seed):
     if reason := missing_for_lab():
         not_run(reason)

@@ -68,7 +68,7 @@ def assert_alike(scenario, version, *, judges_time=False, policy="fallback"):
     assert not verdict.failures, "\n".join(describe(verdict.failures))
 
 
-@pytest.mark.parametrize(("version", "seed"), [matrix(NEWEST, 1), (NEWEST, 2), (OLDEST, 3)])
+@pytest.mark.parametrize(("version", "seed"), [matrix(NEWEST, 1), (NEWEST, 2), matrix(OLDEST, 3)])
 def test_drawn_pulls_differ_only_by_listed_exceptions(version, seed):
     assert_alike(draw(seed, is_quick=True), version, policy="public")
 
@@ -78,17 +78,17 @@ def test_drawn_pulls_differ_only_by_listed_exceptions(version, seed):
     [
         *((NEWEST, name) for name in ("outages", "moved_registries", "mistakes", "schemes")),
         (NEWEST, "authorization_header"),
-        (NEWEST, "header_in_a_drop_in"),
+        matrix(NEWEST, "header_in_a_drop_in"),
         (NEWEST, "busy_registry"),
         matrix(OLDEST, "busy_registry"),
-        (NEWEST, "decoys"),
+        matrix(NEWEST, "decoys"),
         matrix(OLDEST, "decoys"),
-        (NEWEST, "blocked_tag_beside_docker_hub"),
+        matrix(NEWEST, "blocked_tag_beside_docker_hub"),
         matrix(OLDEST, "outages_with_odd_hosts_files"),
-        (NEWEST, "outages_with_odd_hosts_files"),
+        matrix(NEWEST, "outages_with_odd_hosts_files"),
         (NEWEST, "own_user_agent"),
         (NEWEST, "expired_secret"),
-        (NEWEST, "wrong_own_login"),
+        matrix(NEWEST, "wrong_own_login"),
         (OLDEST, "mistakes"),
         *(matrix(NEWEST, name) for name in SLOT_EXAMPLES),
         *(matrix(OLDEST, name) for name in ("outages", "moved_registries", "schemes", "own_user_agent")),
@@ -103,7 +103,7 @@ def test_known_faults_stay_fixed(version, name):
     ("version", "name"),
     [
         (NEWEST, "private_images"),
-        (NEWEST, "private_addresses"),
+        matrix(NEWEST, "private_addresses"),
         matrix(OLDEST, "private_images"),
         *(matrix(version, "latest_word") for version in (NEWEST, OLDEST)),
         *(matrix(NEWEST, name) for name in ("outages", "moved_registries", "outages_with_more_hosts")),

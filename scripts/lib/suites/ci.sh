@@ -39,9 +39,9 @@ start_lane third-lab 0 \
     "sh scripts/test deploy" \
     "$pytest -m 'not matrix' tests/image" \
     "sh scripts/test kubeadm tests/kube/test_taint_remover.py -m 'not matrix'" \
-    "sh scripts/test browser"
+    "sh scripts/test browser -m 'not matrix'"
 step "sh scripts/test e2e others"
-step "$pytest tests/chaos"
+step "$pytest -m 'not matrix' tests/chaos"
 join_lane third-lab
 step "sh scripts/test e2e herds"
 step "sh scripts/test kubeadm tests/kube/test_tutorial.py"

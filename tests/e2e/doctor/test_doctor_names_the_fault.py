@@ -317,8 +317,13 @@ FAULTS = [
     Fault("a port taken", f"{MIRROR_PORT} is taken by", "stop that program", port_taken, restart),
 ]
 
-REPEATED = {"config_path is not set", "layers are discarded", "TCP blocked at the start"}
-"""The faults that test_configurations_as_shipped and test_doctor_evidence have too."""
+REPEATED = {
+    "config_path is not set",
+    "layers are discarded",
+    "TCP blocked at the start",
+    "TCP blocked later",
+}
+"""The faults that test_configurations_as_shipped, test_doctor_evidence and test_blocked_ports have too."""
 
 CASES = [
     pytest.param(fault, id=fault.name, marks=pytest.mark.matrix if fault.name in REPEATED else ())

@@ -68,7 +68,7 @@ OUTAGES: list[Callable[[Node], AbstractContextManager[None]]] = [stopped, killed
         pytest.param(stopped, marks=pytest.mark.matrix),
         killed,
         pytest.param(forbidden, marks=pytest.mark.matrix),
-        moved,
+        pytest.param(moved, marks=pytest.mark.matrix),
     ],
 )
 def test_a_node_serves_from_disk_while_containerd_is_down_and_then_reconnects(

@@ -82,7 +82,7 @@ def test_another_holder_resumes_a_layer_that_is_truncated_on_disk(lab: Lab) -> N
     assert c.containerd.wrong_digests(image.digests) == []
 
 
-@pytest.mark.parametrize("loser", [0, 1])
+@pytest.mark.parametrize("loser", [0, pytest.param(1, marks=pytest.mark.matrix)])
 def test_a_layer_that_is_gone_from_one_holder_comes_from_the_other(lab: Lab, loser: int) -> None:
     a, b, c = lab.nodes
     image = images.image(65 + loser, [200_000])

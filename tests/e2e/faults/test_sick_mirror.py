@@ -76,7 +76,11 @@ def test_pulls_succeed_without_free_descriptors(lab, sick):
     assert any("file descriptors" in one["summary"] for one in lab.nodes[sick].admin("/findings")["findings"])
 
 
-@pytest.mark.parametrize("was_connected", [True, False], ids=["again", "for the first time"])
+@pytest.mark.parametrize(
+    "was_connected",
+    [pytest.param(True, marks=pytest.mark.matrix), False],
+    ids=["again", "for the first time"],
+)
 def test_the_mirror_connects_to_containerd_with_few_free_descriptors(lab, was_connected):
     """gRPC needs four descriptors to start its runtime, and aborts the process without them."""
     holder, node = lab.nodes

@@ -27,7 +27,7 @@ from spegel_gossip.swim.address import Address
 NODES = 2
 IS_STOCK = True
 CONTAINERD_VERSIONS = BOTH
-DIFFERS_BY_VERSION = True
+pytestmark = pytest.mark.differs_by_version
 
 MIRROR = Address("127.0.0.1", MIRROR_PORT)
 SECRET = ("lab", "the-pods-own-password")

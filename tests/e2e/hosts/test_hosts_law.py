@@ -29,7 +29,7 @@ from spegel_gossip.pullpath.hosts.values import ConfigPath, RegistryUrl
 from spegel_gossip.swim.address import Address
 
 CONTAINERD_VERSIONS = BOTH
-DIFFERS_BY_VERSION = True
+pytestmark = pytest.mark.differs_by_version
 NODES = 1
 K3S_RESOLVER = TOOLS / "resolver-2.1.5-k3s1" / "resolve"
 

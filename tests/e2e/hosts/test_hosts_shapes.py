@@ -95,7 +95,9 @@ def certs(lab: Lab) -> Iterator[Path]:
     directory.rmdir()
 
 
-@pytest.mark.parametrize("listen", ["127.0.0.1:21500", "[::]:21500", IPV6_LOOPBACK])
+@pytest.mark.parametrize(
+    "listen", ["127.0.0.1:21500", pytest.param("[::]:21500", marks=pytest.mark.matrix), IPV6_LOOPBACK]
+)
 def test_every_layout_tries_the_mirror_and_then_its_original_hosts(
     lab: Lab, certs: Path, listen: str
 ) -> None:

@@ -16,7 +16,7 @@ from lab.registry import HOST
 NODES = 1
 IS_STOCK = True
 CONTAINERD_VERSIONS = BOTH
-DIFFERS_BY_VERSION = True
+pytestmark = pytest.mark.differs_by_version
 
 REGISTRY = "localhost:1"
 """Nothing listens there, so a pull fails if containerd ignores the file."""

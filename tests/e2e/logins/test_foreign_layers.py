@@ -18,7 +18,7 @@ from lab.tokens import LOGIN
 from lab.warming import ROOMY, wait_warm
 
 CONTAINERD_VERSIONS = BOTH
-DIFFERS_BY_VERSION = True
+pytestmark = pytest.mark.differs_by_version
 
 REFUSED = PullOutcome(None)
 PRIVATE, TENANT = "payments/app", "public/tenant"

@@ -22,7 +22,7 @@ def cover_of(node):
     return next(one for one in node.admin("/findings")["findings"] if one["check"] == "cover")
 
 
-@pytest.mark.parametrize("command", ["Always", "prefetch"])
+@pytest.mark.parametrize("command", ["Always", pytest.param("prefetch", marks=pytest.mark.matrix)])
 def test_a_rotated_secret_earns_a_grant_for_an_image_from_before_the_install(lab, tokens, prefetch, command):
     a, b, c = lab.nodes
     name = lab.registry.push(image := images.index(9900 + len(command)), f"team/{command.lower()}", "v1")

@@ -110,7 +110,9 @@ def test_an_image_that_a_node_had_before_keeps_its_name(private_lab, prefetch):
     assert held == [(True, 0), (True, 0), (False, 1)]
 
 
-@pytest.mark.parametrize("has_pod", [False, True], ids=["alone", "a pod pulls meanwhile"])
+@pytest.mark.parametrize(
+    "has_pod", [pytest.param(False, marks=pytest.mark.matrix), True], ids=["alone", "a pod pulls meanwhile"]
+)
 def test_a_restart_deletes_the_names_that_only_the_dead_mirror_had_pulled(private_lab, has_pod):
     node, image, repository = private_lab.nodes[0], images.image(10 + has_pod), f"team/crashed-{has_pod:d}"
     reference = private_lab.registry.push(image, repository, "v1")

@@ -17,7 +17,7 @@ from lab.tokens import LOGIN
 NODES = 2
 IS_STOCK = True
 CONTAINERD_VERSIONS = BOTH
-DIFFERS_BY_VERSION = True
+pytestmark = pytest.mark.differs_by_version
 
 MIRROR = f"http://127.0.0.1:{MIRROR_PORT}"
 _seeds = itertools.count(16_800)

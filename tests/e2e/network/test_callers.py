@@ -19,7 +19,7 @@ from lab.registry import HOST
 from lab.tokens import LOGIN
 
 CONTAINERD_VERSIONS = BOTH
-DIFFERS_BY_VERSION = True
+pytestmark = pytest.mark.differs_by_version
 IS_STOCK = True
 NODES = 2
 

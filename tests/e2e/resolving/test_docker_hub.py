@@ -151,7 +151,9 @@ def test_a_moved_tag_costs_one_pull_behind_a_public_cache(hub):
     assert (hub.cost(hub.mirrored, name, moved), hub.cost([hub.control], name, moved)) == (2, 2)
 
 
-@pytest.mark.parametrize(("project", "login"), [("team", None), ("private", LOGIN)])
+@pytest.mark.parametrize(
+    ("project", "login"), [pytest.param("team", None, marks=pytest.mark.matrix), ("private", LOGIN)]
+)
 def test_a_warm_image_pulls_at_the_limit_behind_a_public_cache(hub, project, login):
     name = new_name(project)
     warms = f"--warm={name.removesuffix(':v1')}.*"

@@ -62,6 +62,7 @@ def start_with_an_old_address(bench, request, old, new):
         bench.start(f"http://moved.lab:{new.port}")
 
 
+@pytest.mark.matrix
 def test_a_witness_with_the_registrys_old_address_rolls_no_tag_back(bench, request):
     old, new = bench.front(), bench.front()
     start_with_an_old_address(bench, request, old, new)

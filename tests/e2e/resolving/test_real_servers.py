@@ -187,7 +187,9 @@ def test_doctor_names_the_remedies_for_a_pull_secret_that_the_mirror_does_not_se
         assert pull(bare, held.name, LOGIN).image_id == held.id
 
 
-@pytest.mark.parametrize("fault", ["stopped_database", "dropped_route"])
+@pytest.mark.parametrize(
+    "fault", ["stopped_database", pytest.param("dropped_route", marks=pytest.mark.matrix)]
+)
 def test_a_failure_that_looks_like_a_refusal_is_covered_if_guests_meet_it_too(cluster, fault):
     server, nodes = cluster(Gitea)
     _, bare, keyed = nodes
