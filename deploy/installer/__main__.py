@@ -29,11 +29,12 @@ from installer.nodes import (
     selected_nodes,
     supported_nodes,
 )
-from installer.peer_port import try_new_port, without_hold
+from installer.peer_port import try_new_port
 from installer.pods import COMMAND_LABEL
 from installer.release import daemonset_of, installed_values, mirror_of, render_mirror, render_release
 from installer.rollout import roll_out
-from installer.trial import confinement, forget_trials, is_trial, trial_node, try_on_one_node, without_trial
+from installer.temporary import TRIAL, markers_in, without_temporary
+from installer.trial import confinement, forget_trials, trial_node, try_on_one_node
 from installer.values import (
     check_settings,
     chosen_hints_options,
@@ -87,12 +88,12 @@ def install(
     all_nodes = known_nodes or []
     if override := (kept_values or {}).get("namespaceOverride"):
         cluster = replace(cluster, namespace=override, release_namespace=namespace)
-    is_first = kept_values is None or is_trial(kept_values)
+    is_first = kept_values is None or TRIAL in markers_in(kept_values)
 
     with tempfile.TemporaryDirectory() as directory:
         installed = Path(directory, "installed.yaml")
         suggested = Path(directory, "suggested.yaml")
-        kept = without_hold(without_trial(kept_values or {}))
+        kept = without_temporary(kept_values or {})
         installed.write_text(json.dumps(kept, ensure_ascii=False), "utf-8")
         suggested.write_text(json.dumps(detect_values(all_nodes)))
         given = [

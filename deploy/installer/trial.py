@@ -1,27 +1,20 @@
 """The first step of a first install: the mirror runs on one node, which must still pull images."""
 
-import copy
 import re
 import shlex
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 import click
 
 from installer import RELEASE, Node, Pod, step
 from installer.cluster import Cluster, run
-from installer.peer_port import is_held
 from installer.pods import MIRROR_SELECTOR, Failure, doctor, run_pod
 from installer.release import deletion_argv, earlier_revisions, render_mirror, values_of
 from installer.rollout import roll_out
+from installer.temporary import HOSTNAME_LABEL, TRIAL, markers_in
 from kubectl_spegel_gossip.pod_checks import exclusion
 from spegel_gossip.cli.output import print_line
 from spegel_gossip.util.findings import Check, Level
-
-HOSTNAME_LABEL = "kubernetes.io/hostname"
-
-MARKER = "spegel-gossip/trial"
-"""An annotation that marks the release's node selectors as temporary, in case the installer stops early."""
 
 _BYPASSES = {(Check.PAUSE, Level.WARN), (Check.HOSTS_READ, Level.FAIL)}
 """The findings of a node whose pulls do not pass through the mirror."""
@@ -37,20 +30,6 @@ _PULL = {"args": ["--version"], "imagePullPolicy": "Always"}
 _AFTER_PULLING = {"CreateContainerError", "CreateContainerConfigError", "RunContainerError"}
 _AFTER_RESOLVING = re.compile(r'((?!unpack image).)*unpack image "[^"]*": (?!failed to resolve )')
 """containerd's error for a pull that failed after the image's name was resolved."""
-
-
-def is_trial(values: Mapping[str, Any]) -> bool:
-    return MARKER in (values.get("daemonsetAnnotations") or {})
-
-
-def without_trial(values: dict[str, Any]) -> dict[str, Any]:
-    """Return a release's values without those that confine it to the trial's node."""
-    if is_trial(values):
-        values = copy.deepcopy(values)
-        del values["daemonsetAnnotations"][MARKER]
-        for section in (values, values.get("cleanup", {})):
-            section.get("nodeSelector", {}).pop(HOSTNAME_LABEL, None)
-    return values
 
 
 def trial_node(nodes: Sequence[Node], mirror: Pod) -> Node | None:
@@ -69,7 +48,7 @@ def confinement(node: Node, mirror: Pod, *, is_only_node: bool) -> list[str]:
         return []
     label = HOSTNAME_LABEL.replace(".", r"\.")
     hostname = node["metadata"]["labels"][HOSTNAME_LABEL]
-    keys = [f"cleanup.nodeSelector.{label}", f"daemonsetAnnotations.{MARKER}"]
+    keys = [f"cleanup.nodeSelector.{label}", f"daemonsetAnnotations.{TRIAL}"]
     if not is_only_node:  # Removing this selector later replaces the pod.
         keys.append(f"nodeSelector.{label}")
     return [f"--set-string={key}={hostname}" for key in keys]
@@ -128,8 +107,7 @@ def forget_trials(cluster: Cluster) -> None:
     """Delete finished trials from Helm's history, because a rollback to one would reach a single node."""
     try:
         for revision in earlier_revisions(cluster):
-            values = values_of(cluster, f"--revision={revision}")
-            if is_trial(values) or is_held(values):
+            if markers_in(values_of(cluster, f"--revision={revision}")):
                 remedy = f"do not roll back to revision {revision}"
                 run(*deletion_argv(cluster, revision), remedy=remedy, capture=True)
     except click.ClickException as exc:

@@ -7,7 +7,8 @@ import click
 import pytest
 
 from installer import peer_port
-from installer.peer_port import MARKER, try_new_port, without_hold
+from installer.peer_port import try_new_port
+from installer.temporary import HOLD, without_temporary
 
 OLD_PORT = 29501
 
@@ -75,6 +76,26 @@ def test_a_closed_port_stops_each_run_at_the_first_node_until_it_opens(upgrade, 
     assert mirrors.options.count("--set-string=updateStrategy.type=OnDelete") == 1
 
 
+def test_a_port_that_is_open_only_for_tcp_stops_the_upgrade(upgrade, listener, monkeypatch):
+    listener.listen()
+    monkeypatch.setattr(peer_port, "MAX_ATTEMPTS", 1)
+    monkeypatch.setattr(peer_port, "_SEND", "")  # A firewall drops the datagram.
+
+    with pytest.raises(click.ClickException, match="UDP from n2 to n1: nothing has arrived"):
+        upgrade(Mirrors([OLD_PORT] * 2, listener.getsockname()[1]))
+
+
+def test_a_pod_that_cannot_listen_shows_nothing_about_udp(upgrade, listener):
+    listener.listen()
+    mirrors = Mirrors([OLD_PORT] * 2, listener.getsockname()[1])
+
+    with socket.socket(type=socket.SOCK_DGRAM) as other_program:
+        other_program.bind(listener.getsockname())
+        upgrade(mirrors)
+
+    assert list(mirrors.ports.values()) == [OLD_PORT, mirrors.new_port]
+
+
 def test_the_first_node_may_return_to_the_old_port(upgrade, listener):
     listener.listen()
     port = listener.getsockname()[1]
@@ -101,5 +122,5 @@ def test_other_upgrades_try_nothing(upgrade, ports, strategy):
 def test_the_next_run_removes_only_the_installers_own_strategy():
     own = {"updateStrategy": {"type": "OnDelete"}}
 
-    assert without_hold(own) == own
-    assert without_hold(own | {"daemonsetAnnotations": {MARKER: "n3"}})["updateStrategy"] == {}
+    assert without_temporary(own) == own
+    assert without_temporary(own | {"daemonsetAnnotations": {HOLD: "n3"}})["updateStrategy"] == {}

@@ -85,17 +85,17 @@ def test_a_running_cluster_moves_to_other_ports(cluster, release):
 def test_the_installer_stops_at_the_first_node_while_the_new_peer_port_is_closed(cluster, release):
     install = f"{command('README.md', 'scripts/install')} --set service.router.port={MOVED_PORT}"
     before = {name: pod["metadata"]["uid"] for name, pod in release.pods().items()}
-    for node in cluster.nodes:
-        for protocol in ("tcp", "udp"):
-            node.namespace.close_port(MOVED_PORT, protocol)
 
-    try:
-        with pytest.raises(CommandError, match=f"Allow UDP and TCP port {MOVED_PORT} "):
-            cluster.shell(install)
-        assert sum(pod["metadata"]["uid"] != before[name] for name, pod in release.pods().items()) == 1
-    finally:
+    for protocol in ("tcp", "udp"):
         for node in cluster.nodes:
-            node.namespace.heal()
+            node.namespace.close_port(MOVED_PORT, protocol)
+        try:
+            with pytest.raises(CommandError, match=rf"port {MOVED_PORT} is closed \({protocol.upper()} "):
+                cluster.shell(install)
+        finally:
+            for node in cluster.nodes:
+                node.namespace.heal()
+        assert sum(pod["metadata"]["uid"] != before[name] for name, pod in release.pods().items()) == 1
     cluster.shell(install)
 
     assert all(pod["metadata"]["uid"] != before[name] for name, pod in release.pods().items())
