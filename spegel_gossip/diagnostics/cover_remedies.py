@@ -52,7 +52,8 @@ _REMEDIES: Final = {
     CoverGap.UNANSWERED: "run `spegel-gossip doctor --cluster` to find the nodes that do not respond",
     CoverGap.UNREACHABLE: (
         "start the mirror on any nodes named, or open the peer port for TCP and UDP between all nodes; "
-        "`spegel-gossip doctor --cluster` has the details"
+        "`spegel-gossip doctor --cluster` has the details; a node that is gone counts while it is a seed, "
+        "and without discovery for a day after its last response"
     ),
     CoverGap.PLATFORM: _PREFETCH,
     CoverGap.NO_KEY: f"{_ASK_DOCTOR}`access`; or, to check no secret, {{fallback}}",

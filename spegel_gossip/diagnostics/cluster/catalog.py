@@ -128,6 +128,11 @@ class ClusterCatalog:
         self.are_seeds_checked = True
         """If False, `unreachable` may lack the nodes that have never joined."""
 
+    @property
+    def may_have_pods(self) -> bool:
+        """False if all members serve image layouts, whose clients never move to another node."""
+        return any(self._may_have_pods.values())
+
     def add(self, images: Iterable[ReportedImage], *, node: str, zone: str) -> None:
         self._nodes.add(node)
         for image in images:
@@ -204,7 +209,7 @@ class ClusterCatalog:
         own, meant = self._images[repository, digest], self._images.get((repository, current), _Copies())
         forecast = meant.names.get(tag) or _Name(CoverGap.UNASSESSED)
         gap = CoverGap.IMPORT if key in self._imported else forecast.gap
-        if gap in _WITHOUT_PODS and not any(self._may_have_pods.values()):
+        if gap in _WITHOUT_PODS and not self.may_have_pods:
             gap = _WITHOUT_PODS[gap]
         moved = "" if current == digest else f"tag moved to {current.partition(':')[2][:12]}, which has "
         if not meant.count and gap is not CoverGap.WITHHELD:

@@ -211,8 +211,8 @@ class CatalogShape(TypedDict):
 
     unreachable: dict[str, str]
     """The nodes whose peer port fails, with the evidence. While there are any, no image is `covered`.
-    Nor is any if the check of the seed addresses times out. A static seed list may be outdated, so with one,
-    dead members count only if they are at least half of the cluster.
+    Nor is any if the check of the seed addresses times out. Unless all members serve image layouts, seeds
+    that are no members count too, and so do dead members that discovery has not dropped.
     """
 
     truncated: bool

@@ -42,6 +42,7 @@ from spegel_gossip.diagnostics.cluster.shared_poll import BACKGROUND_TIMEOUT, Sh
 from spegel_gossip.diagnostics.cluster.speed import ClusterPulls, export_time_ratios, speed
 from spegel_gossip.diagnostics.cluster.traffic import ClusterTraffic
 from spegel_gossip.interfaces.routing import Peer
+from spegel_gossip.membership.gossip.findings import died
 from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.introspection import MemberDetail
 from spegel_gossip.swim.member import Member, MemberState
@@ -273,6 +274,7 @@ class ClusterView:
     async def _poll_images(self, deadline: float, node: str | None = None) -> CatalogShape:
         peers = [Peer.of(detail) for detail in self._live() if node in {None, detail.member.name}]
         catalog = ClusterCatalog(detail.member.name for detail in self._live())
+        seed_check = SeedCheck()
 
         def accept(peer: Peer, data: bytes) -> None:
             catalog.add(decode_images_untrusted(data), node=peer.name, zone=peer.zone)
@@ -285,15 +287,17 @@ class ClusterView:
             silent = await self._collector.collect(peers, PULLER_PATH, accept_puller, deadline=deadline)
             catalog.unreachable |= {name: silent.failed[name] for name in silent.unreachable}
 
-        async def find_cut_off() -> None:
+        async def check_seeds() -> None:
+            nonlocal seed_check
             seed_check = await self._check_seeds(deadline)
-            catalog.unreachable |= self._cut_off(seed_check)
-            catalog.are_seeds_checked = seed_check.is_complete
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(ask_pullers)
-            nursery.start_soon(find_cut_off)
+            nursery.start_soon(check_seeds)
             gaps = await self._collector.collect(peers, IMAGES_PATH, accept, deadline=deadline)
+        if catalog.may_have_pods:
+            catalog.unreachable |= self._cut_off(seed_check)
+            catalog.are_seeds_checked = seed_check.is_complete
         missing = gaps.failed | dict.fromkeys(gaps.unchecked, "the poll ran out of time")
         rows = []
         for row in catalog.rows(self._config, is_partial=bool(missing)):
@@ -319,19 +323,13 @@ class ClusterView:
         }
 
     def _cut_off(self, seed_check: SeedCheck) -> Mapping[str, str]:
-        """Return the nodes that are no live members, but may still start pods behind a firewall.
-
-        Without an up-to-date list of the nodes, a majority takes those that it has lost to be gone.
-        """
+        """Return the nodes that are no live members, but may still start pods behind a firewall."""
         dead = {
             detail.member.name: "it has stopped responding"
-            for detail in self._members()
-            if detail.member.state is MemberState.DEAD and not self._is_removed(detail.member)
+            for detail in died(self._members())
+            if not self._is_removed(detail.member)
         }
-        lost = dead | dict(seed_check.absent)
-        if len(lost) >= len(self._live()) or not seed_check.is_complete:
-            return lost
-        return seed_check.absent if seed_check.lists_all_nodes else {}
+        return dead | dict(seed_check.absent)
 
     async def _check_seeds(self, deadline: float) -> SeedCheck:
         """Find the seed addresses that belong to no live member."""

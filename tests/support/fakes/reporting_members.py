@@ -49,6 +49,9 @@ class ReportingMember:
     state_age: float = 0.0
     status: bytes = encode(StatusReport())
     images: bytes | None = encode([])
+    platform: str = "linux/amd64"
+    """Empty for a member that serves an image layout."""
+
     requests: int = 0
     client: PeerClient = field(init=False)
     server: PeerServer = field(init=False)
@@ -63,7 +66,7 @@ class ReportingMember:
         return self.images
 
     async def report_puller(self):
-        return encode(PullerReport())
+        return encode(PullerReport(self.platform))
 
     def detail(self) -> MemberDetail:
         record = MemberRecord(
@@ -99,14 +102,16 @@ class ReportingMembers:
 
     def view(self, **settings) -> ClusterView:
         """Return the first member's running view."""
+        config = NodeConfig(node_name=self.members[0].name, plaintext=True, **settings)
         roster = DiscoveryRoster()
 
         async def find_seeds():
-            roster.update(self.seeds, [member.detail().member for member in self.members])
+            if config.discovers_all_nodes:
+                roster.update(self.seeds, [member.detail().member for member in self.members])
             return self.seeds
 
         view = ClusterView(
-            NodeConfig(node_name=self.members[0].name, plaintext=True, **settings),
+            config,
             self.members[0].collector,
             members=lambda: [member.detail() for member in self.members],
             find_seeds=find_seeds,

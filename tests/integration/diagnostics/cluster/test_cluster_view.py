@@ -279,7 +279,8 @@ async def test_a_member_behind_a_firewall_makes_cover_unknown(cluster, cli):
         pytest.param(0, False, {}, ["lost"], id="this node may be the one that is cut off"),
         pytest.param(1, True, {"seed_dns": "peers.example"}, ["lost"], id="discovery still lists it"),
         pytest.param(1, False, {"seed_dns": "peers.example"}, [], id="it has been removed"),
-        pytest.param(1, True, {}, [], id="a static list may be outdated"),
+        pytest.param(2, True, {}, ["lost"], id="a static seed"),
+        pytest.param(2, False, {}, ["lost"], id="a member that the static seeds lack"),
     ],
 )
 async def test_a_dead_member_may_be_behind_a_firewall(cluster, live, is_listed, settings, unreachable):
@@ -296,6 +297,31 @@ async def test_a_dead_member_may_be_behind_a_firewall(cluster, live, is_listed, 
 
     assert list(catalog["unreachable"]) == unreachable
     assert [row["cover"] for row in catalog["images"]] == ["unknown" if unreachable else "covered"]
+
+
+async def test_a_static_seed_that_has_never_joined_makes_cover_unknown(cluster):
+    cluster.members[0].images = encode([held_image(1)])
+    await cluster.add("n2")
+    cluster.seeds = [stranger := Address("127.0.0.1", free_port())]
+
+    (row,) = (await cluster.view().images({}))["images"]
+
+    assert (row["cover"], row["reason"]) == ("unknown", f"the peer port fails on {stranger}")
+
+
+async def test_a_dead_member_leaves_no_doubt_among_layouts(cluster):
+    cluster.members[0].platform = ""
+    await cluster.add("lost", state=MemberState.DEAD)
+
+    assert (await cluster.view().images({}))["unreachable"] == {}
+
+
+async def test_a_dead_member_whose_address_has_a_new_name_leaves_no_doubt(cluster):
+    cluster.members[0].images = encode([held_image(1)])
+    renamed = await cluster.add("renamed")
+    (await cluster.add("former", state=MemberState.DEAD)).address = renamed.address
+
+    assert (await cluster.view().images({}))["unreachable"] == {}
 
 
 async def test_seeds_that_cannot_be_looked_up_make_cover_unknown(cluster, monkeypatch):
