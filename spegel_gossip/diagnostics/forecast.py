@@ -10,7 +10,7 @@ Whether some node has all the layers, and what stands in the way on the pod's no
 import math
 from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Final, NoReturn, cast
+from typing import Final, NoReturn
 
 import trio
 
@@ -21,7 +21,7 @@ from spegel_gossip.endpoint.keyless import KeylessAccess
 from spegel_gossip.interfaces.declines import DeclineReason
 from spegel_gossip.interfaces.facts import Fact, FactKey
 from spegel_gossip.interfaces.keys import Key
-from spegel_gossip.interfaces.routing import Facts, NoHolderError, Router
+from spegel_gossip.interfaces.routing import Facts, NoHolderError
 from spegel_gossip.oci.endpoint import RegistryEndpoint
 from spegel_gossip.oci.reference import Reference, pinned
 from spegel_gossip.oci.resolve_policy import ResolvePolicy
@@ -63,7 +63,7 @@ _SETTLED_BY_SURVEY: Final = frozenset({CoverGap.UNSURVEYED, CoverGap.NO_LOGIN, C
 
 @dataclass(slots=True)
 class _LocalFacts:
-    """The reading half of `Facts`, which asks no peer. It remembers its answers, to tell when one changes."""
+    """A read-only view of `Facts` that asks no peer. It remembers its answers, to tell when one changes."""
 
     _facts: Facts
     _known: dict[FactKey, Fact | None] = field(default_factory=dict)
@@ -80,6 +80,11 @@ class _LocalFacts:
     def shared(self, topic: str) -> Sequence[tuple[FactKey, Fact]]:
         return self._shared.setdefault(topic, self._facts.shared(topic))
 
+    def _refuse(self, *_arguments: object, **_keywords: object) -> NoReturn:
+        raise TypeError("a forecast must not change facts")
+
+    publish = withdraw = hold = release = release_restored = _refuse
+
     @property
     def is_current(self) -> bool:
         facts = self._facts
@@ -89,7 +94,7 @@ class _LocalFacts:
 
 
 class _NoPeers:
-    """The lookups of a `Router` that finds nothing, so that each holder vouches only for its own copy."""
+    """Finds no holder, so that each holder vouches only for its own copy."""
 
     async def lookup(self, key: Key) -> NoReturn:
         raise NoHolderError(key)
@@ -157,7 +162,7 @@ class CoverForecaster:
                 if trio.current_time() >= deadline:
                     return None
                 facts = _LocalFacts(self._catalog.facts)
-                forecast = await self._in_declared_outage(inputs, cast("Facts", facts))
+                forecast = await self._in_declared_outage(inputs, facts)
                 known = remembered[image] = _Remembered(inputs, facts, forecast)
             forecasts.append(self._as_of_now(image, known.forecast, unreached))
         return forecasts
@@ -166,7 +171,7 @@ class CoverForecaster:
         """Return whether a pod's retry would take a refused connection for an outage."""
         probes = self._upstreams.probes
         latest = probes.latest_result(registry)
-        facts = cast("Facts", _LocalFacts(self._catalog.facts))
+        facts = _LocalFacts(self._catalog.facts)
         retry = Situation(
             policy=ResolvePolicy.FALLBACK,
             origin=Origin.PULLED,
@@ -205,9 +210,7 @@ class CoverForecaster:
 
     async def _in_declared_outage(self, inputs: _Inputs, facts: Facts) -> Forecast:
         name = inputs.image.name
-        catalog = replace(
-            self._catalog, facts=facts, router=cast("Router", _NoPeers()), wall_clock=lambda: _MUCH_LATER
-        )
+        catalog = replace(self._catalog, facts=facts, router=_NoPeers(), wall_clock=lambda: _MUCH_LATER)
 
         async def endpoints_of(_registry: str) -> Sequence[RegistryEndpoint]:
             return inputs.hosts

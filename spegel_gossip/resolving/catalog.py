@@ -6,7 +6,7 @@ Nodes share this information as *facts*: small versioned values in the cluster's
 import json
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Final
+from typing import Final, Protocol
 
 import trio
 
@@ -20,7 +20,7 @@ from spegel_gossip.interfaces.content import (
     walk_local,
 )
 from spegel_gossip.interfaces.facts import Fact, FactKey, FactKind
-from spegel_gossip.interfaces.routing import Facts, Router, RoutingError
+from spegel_gossip.interfaces.routing import Facts, RoutingError
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.manifest import Manifest, ManifestKind, Platform
 from spegel_gossip.oci.platforms import normalize
@@ -35,10 +35,18 @@ _ANY_PLATFORM: Final = ""
 _ARM_VARIANTS: Final = ("v5", "v6", "v7")
 
 
+class HolderLookups(Protocol):
+    """The part of `Router` that tells whether anything is held. Each lookup raises `RoutingError` if not."""
+
+    async def lookup(self, key: Digest, /) -> object: ...
+
+    async def lookup_tag(self, name: TagName, /) -> object: ...
+
+
 @dataclass(slots=True, kw_only=True)
 class Catalog:
     store: ContentStore
-    router: Router
+    router: HolderLookups
     facts: Facts
     platform: Platform
 
