@@ -48,7 +48,8 @@ MAX_READINGS: Final = 5
 
 READING_INTERVAL: Final = 2.0
 
-_BY_LOGIN: Final = frozenset({"known-logins", "no-login"})
+_WITHOUT_LOGIN: Final = frozenset({"no-login", "sandbox"})
+_BY_LOGIN: Final = _WITHOUT_LOGIN | {"known-logins"}
 """The causes in a prediction that a grant removes."""
 
 _NOT_HELD: Final = (
@@ -221,7 +222,7 @@ def _predict_with_grants(predict: Callable[[], Prediction], images: Sequence[str
     """A grant takes a moment to reach the other holders of its image."""
     for _ in range(MAX_READINGS - 1):
         prediction = predict()
-        if not any(row and row["cause"] == "no-login" for row in map(prediction.row_of, images)):
+        if not any(row and row["cause"] in _WITHOUT_LOGIN for row in map(prediction.row_of, images)):
             return prediction
         time.sleep(READING_INTERVAL)
     return predict()

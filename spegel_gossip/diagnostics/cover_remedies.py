@@ -70,6 +70,10 @@ _REMEDIES: Final = {
         f"while the registry is up, run {_EARN}, or pull the image with the pod's secret; credentials that "
         "rotate need `=fallback` in place of `=login` in your rule, which checks no secret"
     ),
+    CoverGap.SANDBOX: (
+        "pull secrets do not apply to the sandbox image, so put it on your nodes' disk image; or, to check "
+        "no login for it, {fallback}"
+    ),
     CoverGap.PRIVATE: (
         f"to cover private images, {{login}}, and then run {_EARN}; `=fallback` in place of `=login` works "
         "at once and with credentials that rotate, but for every pod"

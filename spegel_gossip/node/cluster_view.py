@@ -64,6 +64,7 @@ class Reporter:
             forecaster.forecast,
             self._idle_manifests,
             parts.repositories.is_offered,
+            self._is_sandbox,
         )
         self.traffic = Traffic(
             parts.config.node_name,
@@ -127,6 +128,10 @@ class Reporter:
             await watch.renew_if_old()
         use = watch.known(may_be_old=True)
         return use.manifests - use.used_manifests
+
+    def _is_sandbox(self, manifest: Digest) -> bool:
+        space = self._parts.pull_space
+        return space is not None and manifest in space.keeper.use.known(may_be_old=True).sandbox_manifests
 
     def _pulls(self) -> tuple[PullProgress, ...]:
         return pull_progress(self._parts.ledger, self._parts.config.content_filter, trio.current_time())

@@ -112,6 +112,7 @@ SERIES = {
             ("9x300", A, "incomplete", "public"),
             ("9x300", A, "policy-registry", "registry"),
             ("9x300", A, "import", "login"),
+            ("9x300", A, "sandbox", "login"),
             ("9x300", A, "unreachable", "login"),
             ("9x300", A, "tag-policy", "cluster"),
             ("0x225 1x75", A, "platform", "fallback"),

@@ -255,7 +255,7 @@ groups:
         # take over the count, which the range bridges.
         expr: >-
           sum by (cluster, namespace, job, reason) (max by (cluster, namespace, job, reason, policy) (max_over_time(
-            spegel_gossip_uncovered_images{policy=~"login|fallback|cluster", reason!~"import|tag-policy|publishing|survey-pending|unreachable"}[5m]
+            spegel_gossip_uncovered_images{policy=~"login|fallback|cluster", reason!~"import|sandbox|tag-policy|publishing|survey-pending|unreachable"}[5m]
           ))) > 0
         for: 30m
         labels:

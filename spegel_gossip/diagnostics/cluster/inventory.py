@@ -79,16 +79,19 @@ class ImageInventory:
         forecast: Forecasts = _no_forecasts,
         idle_manifests: Callable[[], Awaitable[Container[Digest]]] = _no_manifests,
         is_offered: Callable[[str, Digest], bool] = lambda _repository, _digest: True,
+        is_sandbox: Callable[[Digest], bool] = lambda _manifest: False,
     ) -> None:
         """`spares` returns more images to list, each of which may be another version of a local tag.
 
         `current` returns the digest that a local image's tag means now, and the version of that knowledge.
         `idle_manifests` returns the manifests that no container is known to use.
         `is_offered` tells whether peers can get a stored blob under a repository.
+        `is_sandbox` tells whether a manifest is that of CRI's sandbox image.
         """
         self._current = current
         self._forecast = forecast
         self._is_offered = is_offered
+        self._is_sandbox = is_sandbox
         self._idle_manifests = idle_manifests
         self._store = store
         self._filters = filters
@@ -156,6 +159,8 @@ class ImageInventory:
         is_warm: bool,
     ) -> ReportedImage:
         name, digest, gap = image.name, image.digest, forecast.gap
+        if gap is CoverGap.NO_LOGIN and any(map(self._is_sandbox, contents.manifests)):
+            gap = CoverGap.SANDBOX
         current, version = self._current(name, digest) if name.tag else (digest, 0)
         repository = repository_of(name)
         is_offered = all(self._is_offered(repository, part) for part in contents.parts)

@@ -99,11 +99,11 @@ class _Runtime(Channel):
 
     def __init__(self, containerd):
         super().__init__(SimpleNamespace(containerd=containerd), "")
-        self.running, self.mounted, self.pinned = [], [], []
+        self.running, self.mounted, self.pinned, self.sandboxes = [], [], [], []
         self.label_writes = self.collections = 0
 
     def containers_list(self, request, _call):
-        listed = [] if request.filters else self.running
+        listed = self.sandboxes if request.filters else self.running + self.sandboxes
         return containers_pb2.ListContainersResponse(containers=[{"image": one.name} for one in listed])
 
     def runtimeservice_listcontainers(self, _request, _call):

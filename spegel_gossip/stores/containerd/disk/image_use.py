@@ -39,6 +39,9 @@ class ImageUse:
     used_manifests: frozenset[Digest] = frozenset()
     used_layers: frozenset[Digest] = frozenset()
 
+    sandbox_manifests: frozenset[Digest] = frozenset()
+    """The manifests of CRI's sandbox image, `pause`, unless a pod's own container runs that image too."""
+
     unused_layers: Mapping[Digest, Descriptor] = field(default_factory=dict)
     """The layers of pulled or imported images, unless an image in use shares them."""
 
@@ -120,7 +123,7 @@ async def read_image_use(store: ContainerdStore) -> ImageUse:
     images = await store.link.call(ContainerdService.images)
     pinned = await store.link.call(ContainerdService.pinned_images)
     in_use = await store.link.call(ContainerdService.images_in_use)
-    return await _classify(store, images, in_use=in_use | pinned, pinned=pinned)
+    return await _classify(store, images, in_use=in_use, pinned=pinned)
 
 
 async def _read_without_cri(store: ContainerdStore, earlier: ImageUse) -> ImageUse:
@@ -131,6 +134,7 @@ async def _read_without_cri(store: ContainerdStore, earlier: ImageUse) -> ImageU
     return replace(
         use,
         used_layers=use.used_layers | earlier.used_layers,
+        sandbox_manifests=earlier.sandbox_manifests,
         idle_layers=use.idle_layers & earlier.idle_layers,
         unpinned_imports=earlier.unpinned_imports,  # The kubelet removes no image without CRI either.
     )
@@ -146,6 +150,7 @@ async def _classify(
     manifests, used_manifests, used, spare = set[Digest](), set[Digest](), set[Digest](), set[Digest]()
     unused: dict[Digest, Descriptor] = {}
     imports: set[str] = set()
+    sandboxes: set[Digest] = set()
     for root, records in by_root.items():
         await trio.lowlevel.checkpoint()
         own = [one for one in records if one.spare_of is None]
@@ -156,7 +161,11 @@ async def _classify(
                 continue
             manifests.add(visit.digest)
             image_id, layers = str(manifest.config.digest), {one.digest: one for one in manifest.layers}
-            if image_id in in_use or any(one.name in in_use for one in records):
+            # CRI's containers are known by their image's ID, and its sandboxes by a name.
+            is_used_by_name = any(one.name in in_use for one in records)
+            if is_used_by_name and image_id in pinned and image_id not in in_use:
+                sandboxes.add(visit.digest)
+            if is_used_by_name or image_id in in_use or image_id in pinned:
                 used_manifests.add(visit.digest)
                 used.update(layers)
             elif own:
@@ -169,6 +178,7 @@ async def _classify(
         manifests=frozenset(manifests),
         used_manifests=frozenset(used_manifests),
         used_layers=frozenset(used),
+        sandbox_manifests=frozenset(sandboxes),
         unused_layers={digest: layer for digest, layer in unused.items() if digest not in used},
         spare_layers=frozenset(spare - used - unused.keys()),
         idle_layers=frozenset((spare | unused.keys()) - used),

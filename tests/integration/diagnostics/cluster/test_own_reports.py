@@ -13,6 +13,7 @@ from lab import images
 from spegel_gossip.diagnostics.cluster.inventory import CONCURRENT_READS, ImageInventory
 from spegel_gossip.diagnostics.cluster.progress import pull_progress, warm_progress
 from spegel_gossip.diagnostics.cluster.reports import PullProgress, SourceProgress
+from spegel_gossip.diagnostics.cover import CoverGap, Forecast
 from spegel_gossip.interfaces.content import (
     BlobRemoved,
     ImageChanged,
@@ -89,6 +90,21 @@ async def test_only_a_copy_is_taken_for_an_image_that_was_not_pulled():
     await inventory.images()
 
     assert asked == [("v1", False), ("spare", True)]
+
+
+@pytest.mark.parametrize(("gap", "reported"), [("no-login", "sandbox"), ("incomplete", "incomplete")])
+async def test_a_sandbox_image_without_a_login_has_a_gap_of_its_own(gap, reported):
+    async def forecast(held):
+        return [Forecast(CoverGap.of_code(gap))] * len(held)
+
+    pause, other = named(":pause"), images.image(5)
+    inventory = ImageInventory(
+        store_of(IMAGE, other), ContentFilter(), forecast=forecast, is_sandbox={pause.digest}.__contains__
+    )
+    for event in (pause, named(":v1", other)):
+        await inventory.on_content(event)
+
+    assert [one.gap for one in await inventory.images()] == [reported, gap]
 
 
 async def test_a_slow_store_is_read_over_several_calls(autojump_clock):

@@ -52,6 +52,15 @@ async def test_an_import_is_at_risk_until_it_is_pinned_even_while_it_runs(node):
     assert (await read_image_use(node.store)).unpinned_imports == {UNUSED.name, RUNNING.name}
 
 
+async def test_only_a_pinned_image_that_runs_nothing_but_sandboxes_is_the_sandbox_image(node):
+    await node.pull(pause := Image("pause"), PINNED, RUNNING, APP)
+    node.runtime.pinned += [pause, PINNED, RUNNING]
+    node.runtime.sandboxes += [pause, RUNNING, APP]
+    node.runtime.running.append(RUNNING)
+
+    assert (await read_image_use(node.store)).sandbox_manifests == {pause.digest}
+
+
 async def test_without_cri_more_layers_can_be_in_use_but_none_becomes_idle(node):
     node.runtime.mounted.append(MOUNTED)
     await node.pull(MOUNTED, RUNNING)
