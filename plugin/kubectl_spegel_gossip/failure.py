@@ -10,6 +10,8 @@ from kubectl_spegel_gossip.causes import (
     BY_CODE,
     ENTRY_CERTIFICATE,
     FOUND_SINCE,
+    LAYER_AS_MANIFEST,
+    LAYER_NOT_FOUND,
     NEXT_ATTEMPT,
     RECOVERED,
     Cause,
@@ -103,7 +105,7 @@ def explain_failure(evidence: Evidence) -> Answer:
     if not (cause.is_hidden or (cause.may_hide and not evidence.mirror.absence)):
         return _explain_error(evidence)
     if error.is_resolved and (not error.digest or _may_stand_in(evidence.probe, evidence)):
-        # containerd cannot repeat a download, but the probe of a public image has.
+        # containerd cannot repeat a download, but the probe of a public image has repeated it.
         return _infer(evidence, "")
     reply = _ask_again(evidence)
     if reply.obstacle:
@@ -123,12 +125,22 @@ def _ask_again(evidence: Evidence) -> Reply:
 
 
 def _explain_reply(evidence: Evidence, reply: Reply) -> Answer:
-    if reply.errors:
-        direct = replace(evidence, repeated=reply.errors, read_login=lambda: evidence.login)
-        return replace(_explain_error(direct), registry_error=direct.error.direct_text)
-    if evidence.error.is_resolved:  # A download can fail although the `HEAD` for it succeeds.
-        return _infer(evidence, "")
-    return _with_context(in_words(RECOVERED, evidence), evidence)
+    if not reply.errors:
+        if evidence.error.is_resolved:  # A download can fail although the `HEAD` for it succeeds.
+            return _infer(evidence, "")
+        return _with_context(in_words(RECOVERED, evidence), evidence)
+    direct = replace(evidence, repeated=reply.errors, read_login=lambda: evidence.login)
+    error, is_layer = direct.error, evidence.error.is_about_blob
+    if is_layer and direct.cause.code == "blob-missing":
+        answer = _with_context(in_words(LAYER_NOT_FOUND, evidence), evidence)
+    elif is_layer and error.status and "/manifests/" in error.url:
+        answer = _with_context(in_words(LAYER_AS_MANIFEST, evidence), evidence)
+    elif direct.cause.code == "timeout" and (probe := direct.probe) and probe["code"] in _NO_CONNECTION:
+        # containerd tries to connect for minutes before it says so, and the mirror does not wait for that.
+        answer = _with_context(_inferred(probe, evidence), evidence, probe)
+    else:
+        answer = _explain_error(direct)
+    return replace(answer, registry_error=error.direct_text)
 
 
 def _explain_error(evidence: Evidence) -> Answer:
@@ -144,26 +156,27 @@ def _explain_error(evidence: Evidence) -> Answer:
             answer = _adding(answer, f"{_name_of_probe(evidence)} says: {probe['reason']}")
         elif (message := probe["values"].get("message")) and not error.message:
             answer = _adding(answer, f'it tells a test without a login: "{message}"')
-    elif probe and error.direct_text and cause.code == "timeout" and probe["code"] in _NO_CONNECTION:
-        # The mirror gives up sooner than containerd reports that it cannot connect.
-        answer = _of_probe(probe, evidence)
     return _with_context(answer, evidence, probe)
 
 
 def _infer(evidence: Evidence, obstacle: str) -> Answer:
     """Explain a hidden error by the probe. `obstacle` says why containerd has not asked the registry."""
-    probe, test = evidence.probe, _name_of_probe(evidence)
+    probe = evidence.probe
     if evidence.cause.may_hide:
         answer = replace(in_words(ENTRY_CERTIFICATE, evidence), is_inferred=True)
     elif probe and _may_stand_in(probe, evidence):
-        answer = replace(_of_probe(probe, evidence), is_inferred=True)
-        answer = _adding(answer, f"that is an inference from {test}, because the pod's own error is hidden")
+        answer = _inferred(probe, evidence)
     else:
         answer = in_words(evidence.cause, evidence)
-        answer = _adding(answer, f"{test} says: {probe['reason']}") if probe else answer
+        answer = _adding(answer, f"{_name_of_probe(evidence)} says: {probe['reason']}") if probe else answer
     if obstacle:
         answer = _adding(answer, f"containerd did not ask the registry again, because {obstacle}")
     return _with_context(answer, evidence, probe)
+
+
+def _inferred(probe: Json, evidence: Evidence) -> Answer:
+    note = f"that is an inference from {_name_of_probe(evidence)}, because the pod's own error is hidden"
+    return replace(_adding(_of_probe(probe, evidence), note), is_inferred=True)
 
 
 def _name_of_probe(evidence: Evidence) -> str:

@@ -154,7 +154,20 @@ def test_a_private_layer_that_the_registry_lacks_is_found_without_a_download(sce
 
     found = scene.why()
 
-    assert (found["cause"], found["asked_with"]) == ("blob-missing", "the pull secret login0")
+    assert (found["cause"], found["asked_with"]) == ("hidden-download", "the pull secret login0")
+    assert "has lost the layer" in found["reason"]
+
+
+@pytest.mark.matrix
+def test_a_registry_that_cannot_parse_a_layer_as_a_manifest_is_not_blamed(scene):
+    layer = scene.registry.blob_path(scene.image.blobs[-1].digest)
+    aside = layer.rename(layer.with_name("aside"))
+    scene.fail_pull(LOGIN)
+    aside.rename(layer)
+
+    found = scene.why()
+
+    assert (found["cause"], "500" in found["registry_error"]) == ("hidden-download", True)
 
 
 @pytest.mark.matrix
