@@ -23,12 +23,12 @@ def in_namespace(kind, **spec):
     }
 
 
-def _policy(kind, version, spec, **binding):
+def _policy(kind, version, spec, namespace=NAMESPACE, **binding):
     common = {"apiVersion": f"admissionregistration.k8s.io/{version}", "metadata": {"name": "company"}}
     pods = {"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["pods"]}
     where = {
         "resourceRules": [pods],
-        "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": NAMESPACE}},
+        "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": namespace}},
     }
     return [
         common | {"kind": kind, "spec": {"matchConstraints": where, **spec}},
@@ -51,9 +51,15 @@ _MESH = {
 }
 _DEFAULTS = {"default": {"cpu": "500m", "memory": "128Mi"}, "defaultRequest": {"cpu": "10m"}}
 
+
+def mesh_in(namespace):
+    """Return the objects that add a sidecar with `PAUSE_IMAGE` to each new pod of a namespace."""
+    return _policy("MutatingAdmissionPolicy", "v1beta1" if POLICY_FLAGS else "v1", _MESH, namespace)
+
+
 RULES = [
     {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}},
     in_namespace("LimitRange", limits=[{"type": "Container", **_DEFAULTS}]),
     *_policy("ValidatingAdmissionPolicy", "v1", {"validations": [_REQUIRED]}, validationActions=["Deny"]),
-    *_policy("MutatingAdmissionPolicy", "v1beta1" if POLICY_FLAGS else "v1", _MESH),
+    *mesh_in(NAMESPACE),
 ]

@@ -12,10 +12,13 @@ import yaml
 
 from deploy.prometheus import running_prometheus
 from deploy.rendered import CHART
-from kube.objects import deployment, pod
+from kube.company import mesh_in
+from kube.objects import daemon_set, deployment, pod
 from kube.private_images import RIGHT, Pods, pull_secrets, push
 from kube.release import IMAGE, NAME, Release
 from kube.workstation import Workstation
+from kubelab.platforms import POLICY_FLAGS
+from kubelab.runtime import PAUSE_IMAGE
 from lab.node import PEER_PORT, STATUS_PORT
 from lab.process import wait_until
 from lab.registry import HOST
@@ -25,12 +28,12 @@ pytestmark = [pytest.mark.matrix, pytest.mark.only_on("kubeadm"), pytest.mark.ti
 ALERT = 'ALERTS{alertname="SpegelGossipCoverLost"%s}'
 IMAGES = {name: f"{HOST}/promised/{name}:v1" for name in ("api", "nightly", "idle")}
 ROTATED = RIGHT | {"password": "the-next-password"}
-SHOP = "--namespace=shop"
+SHOP, BLOG = "--namespace=shop", "--namespace=blog"
 
 
 @pytest.fixture(scope="module")
 def cluster(new_cluster):
-    with new_cluster(nodes=3) as cluster:
+    with new_cluster(nodes=3, api_server_flags=POLICY_FLAGS) as cluster:
         cluster.kubectl("label", "node", "n1", "n2", "spegel-gossip=on")
         install(cluster, "--set nodeSelector.spegel-gossip=on")
         yield cluster
@@ -189,3 +192,43 @@ def test_in_the_outage_exactly_the_promised_pods_and_templates_start(cluster, pl
     running = "--field-selector=status.phase=Running,spec.nodeName=n2"
     wait_until(lambda: len(cluster.get("pods", SHOP, running)["items"]) == 3, what="the pods", timeout=240)
     pods.assert_refused(stuck)
+
+
+def workloads_that_keep_their_pods(image):
+    """One of each kind that has revisions, by its name in `cover`. A changed template replaces no pod."""
+    apps = daemon_set("web", image)
+    template = apps["spec"]["template"]
+    template["spec"]["nodeSelector"] = {"kubernetes.io/hostname": "n3"}
+    job = {"spec": {"template": template | {"spec": template["spec"] | {"restartPolicy": "Never"}}}}
+    on_delete = apps["spec"] | {"updateStrategy": {"type": "OnDelete"}}
+    specs = {
+        ("apps/v1", "DaemonSet"): on_delete,
+        ("apps/v1", "StatefulSet"): on_delete,
+        ("apps/v1", "Deployment"): apps["spec"],
+        ("batch/v1", "CronJob"): {"schedule": "0 0 1 1 *", "jobTemplate": job},
+    }
+    metadata = {"name": "web", "namespace": "blog"}
+    return {
+        f"{kind.lower()}/web": {"apiVersion": version, "kind": kind, "metadata": metadata, "spec": spec}
+        for (version, kind), spec in specs.items()
+    }
+
+
+def test_a_template_gets_the_sidecar_of_its_pods_only_while_it_is_unchanged(cluster, plugin):
+    def templates_with(image):
+        found = json.loads(plugin.run("cover", BLOG, "--dry-run", "--json").stdout)["images"]
+        return {name for one in found if one["image"] == image for name in one["templates"]}
+
+    cluster.apply(*mesh_in("blog"))
+    trial = "run", "trial", f"--image={IMAGES['api']}", BLOG, "--dry-run=server", "--output=json"
+    wait_until(lambda: PAUSE_IMAGE in cluster.kubectl(*trial), what="the policy to apply")
+    workloads = workloads_that_keep_their_pods(IMAGES["api"])
+    cluster.apply(*workloads.values())
+    cluster.kubectl("create", "job", "now", "--from=cronjob/web", BLOG)
+    wait_until(lambda: len(cluster.get("pods", BLOG)["items"]) == len(workloads), what="the pods")
+    assert templates_with(PAUSE_IMAGE) == {*workloads, "job/now"}
+
+    cluster.kubectl("rollout", "pause", "deployment/web", BLOG)
+    cluster.kubectl("set", "image", *workloads, f"app={IMAGES['idle']}", BLOG)
+
+    assert (templates_with(IMAGES["idle"]), templates_with(PAUSE_IMAGE)) == ({*workloads}, {"job/now"})
