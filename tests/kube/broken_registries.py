@@ -45,6 +45,7 @@ FAULTS = {
     "400": ("manifest", _error(400, "NAME_INVALID", "the name is too short")),
     "retired": ("manifest", _error(412, "UNAVAILABLE", "this registry has shut down")),
     "token 500": ("token", _page(500, "Internal Server Error")),
+    "503 for logins": ("login", _page(503, "Service Unavailable")),
     "500 behind the login": ("member", _error(500, "UNKNOWN", "unknown error")),
     "no database": ("manifest", _error(401, "UNAUTHORIZED", NO_DATABASE)),
     "policy": ("manifest", _error(412, "PROJECTPOLICYVIOLATION", VULNERABLE)),
@@ -74,6 +75,7 @@ class BrokenRegistry:
         self.name = f"{HOST}:{port}"
         self.fault = ""
         self._port, self._tls, self._access, self._images = port, tls, access, images
+        self._manifests = [one for image in images.values() for one in image.manifests]
         self._blobs = {
             one.digest: one for image in images.values() for one in (*image.manifests, *image.blobs)
         }
@@ -104,6 +106,7 @@ class BrokenRegistry:
         kinds = {
             "any": True,
             "token": path == "/token",
+            "login": path == "/token" and bool(authorization),
             "bucket": path.startswith("/bucket/"),
             "manifest": "/manifests/" in path,
             "member": "/manifests/" in path and user == USER,
@@ -119,6 +122,8 @@ class BrokenRegistry:
             return refusal
         if kinds["blob"] and self.fault == "bucket 403":
             return 307, {"Location": f"https://{BLOB_HOST}:{self._port}/bucket/{reference}"}, b""
+        if kinds["manifest"] and blob not in self._manifests:
+            blob = None
         if image := self._images.get(path.removeprefix("/v2/").replace("/manifests/", ":")):
             blob = image.root
         if blob is None:

@@ -1,6 +1,7 @@
 """`why` on a cluster with many ordinary problems. `pytest -rP` shows its answers.
 
-With `UPDATE_EXAMPLES`, the test also records what `why` has read, as the input of the fast tests.
+Only the selected cases are caused, so `-k` shortens the run. With `UPDATE_EXAMPLES`, the test also records
+what `why` has read for them, as the input of the fast tests.
 """
 
 import json
@@ -8,6 +9,7 @@ import os
 import shutil
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path
@@ -18,7 +20,7 @@ from integration.net.wire.certificates import Authority
 from kube.broken_registries import STRANGER, BrokenRegistry, server_context
 from kube.objects import pod
 from kube.release import IMAGE, NAME, NAMESPACE, Release
-from kube.why_recorder import write_recording
+from kube.why_recorder import update_recording
 from kubectl_spegel_gossip.diagnosis import SLOW_SECONDS
 from kubelab.archives import program_image, read_archive, with_config, with_layers
 from kubelab.cluster import holds_yet
@@ -27,7 +29,7 @@ from kubelab.programs import program
 from kubelab.runtime import PAUSE_IMAGE
 from lab import images
 from lab.built import image_archive
-from lab.containerd import WITHOUT_POLICY
+from lab.containerd import NEWEST, WITHOUT_POLICY
 from lab.process import CommandError, run, wait_until
 from lab.registry import HOST, PASSWORD, USER
 from lab.stock_registry import BLOB_HOST, SYSTEM_CAS
@@ -38,6 +40,7 @@ pytestmark = [pytest.mark.matrix, pytest.mark.only_on("kubeadm"), pytest.mark.ti
 WRONG_PASSWORD = "a-wrong-password"  # noqa: S105 - a test value
 FIRST_PORT = 5100
 STUCK_TIMEOUT = 400.0
+QUESTIONS_AT_ONCE = 3
 
 _IMAGE_VOLUMES = "feature-gates=ImageVolume=true"
 _PARALLEL = "serialize-image-pulls=false"
@@ -74,7 +77,10 @@ _STUCK_REASONS = (
 
 
 class Scene:
-    """A cluster with a registry for each case. The pods run on `node`, and `holder` has the held images."""
+    """A cluster with a registry for each case.
+
+    The pods run on `node` or on `node_with_policy`, and `holder` has the held images.
+    """
 
     def __init__(self, cluster, stack):
         self.cluster, self.release = cluster, Release(cluster, IMAGE)
@@ -84,11 +90,13 @@ class Scene:
             name: stack.enter_context(closing(self._registry(name, port)))
             for port, name in enumerate(STUCK_PODS, FIRST_PORT)
         }
-        (self.node,) = cluster.prepare_nodes(kubelet_flags=(*_KUBELET_FLAGS, _PARALLEL), disk_size=2 << 30)
-        (self.holder,) = cluster.prepare_nodes(kubelet_flags=_KUBELET_FLAGS, disk_size=2 << 30)
+        prepare = partial(cluster.prepare_nodes, disk_size=2 << 30)
+        (self.node,) = prepare(kubelet_flags=(*_KUBELET_FLAGS, _PARALLEL))
+        (self.holder,) = prepare(kubelet_flags=_KUBELET_FLAGS)
+        (self.node_with_policy,) = prepare(kubelet_flags=(*_KUBELET_FLAGS, _PARALLEL), containerd=NEWEST)
         for node in cluster.nodes:
             self._write_files(node)
-        cluster.start_nodes([self.node, self.holder])
+        cluster.start_nodes([self.node, self.holder, self.node_with_policy])
         cluster.push(read_archive(image_archive()), NAME, "dev")
         (values := directory / "values.json").write_text(json.dumps(_VALUES))
         self.release.install(file=values)
@@ -130,8 +138,8 @@ class Scene:
             if case.trust == "ca":
                 node.machine.write(folder / "ca.pem", private)
 
-    def hold_images(self):
-        held = {name: case for name, case in STUCK_PODS.items() if case.held}
+    def hold_images(self, cases):
+        held = {name: case for name, case in cases.items() if case.held}
         names = {name: f"{self.registries[name].name}/team/api:{case.held}" for name, case in held.items()}
         for name, image in names.items():
             self._start_holding(name, image)
@@ -192,13 +200,15 @@ class Scene:
                 self.cluster.registry.namespace.close_port(int(registry.name.partition(":")[2]), "tcp")
             logins = _logins(name).items()
             objects += [_secret(one, kind, registry.name) for one, kind in logins if kind != "absent"]
-            objects.append(_pod(name, registry.name, self.node.name))
+            node = self.node_with_policy if case.has_policy else self.node
+            objects.append(_pod(name, registry.name, node.name))
             self._prepare(name)
         self.cluster.apply(*objects)
         self._wait(lambda: self._stuck().issuperset(names), "the pods to be stuck")
         for name in names:
             self._follow_up(name)
-        answers = {name: self._ask(name) for name in names}
+        with ThreadPoolExecutor(QUESTIONS_AT_ONCE) as pool:
+            answers = dict(zip(names, pool.map(self._ask, names), strict=True))
         self.cluster.kubectl("delete", "pod", "--wait=false", *names)
         return answers
 
@@ -250,10 +260,8 @@ class Scene:
         recorder = f"{sys.executable} {Path(__file__).with_name('why_recorder.py')} {record}"
         user = "" if STUCK_PODS[name].may_read_secrets else "--without-secrets"
         try:
-            printed, code = (
-                run(*self.cluster.shell_argv(f"PYTHONPATH=plugin {recorder} {name} {user}"), timeout=180),
-                0,
-            )
+            argv = self.cluster.shell_argv(f"PYTHONPATH=plugin {recorder} {name} {user}")
+            printed, code = run(*argv, timeout=STUCK_TIMEOUT), 0
         except CommandError as failure:
             printed, code = failure.output, failure.returncode
         return {"printed": printed, "code": code, "read": json.loads(record.read_text())}
@@ -305,19 +313,20 @@ def _pod(name, registry, node):
 
 
 @pytest.fixture(scope="module")
-def answers(new_cluster):
-    # With its default config_path, containerd would read no hosts.toml. With a destination policy, most of
-    # these errors would be hidden, because the lab's registry has a private address.
+def answers(new_cluster, request):
+    selected = {one.callspec.params["name"] for one in request.session.items if one.module is request.module}
+    cases = {name: case for name, case in STUCK_PODS.items() if name in selected}
+    # With its default config_path, containerd would read no hosts.toml.
     cluster = new_cluster(nodes=1, containerd=WITHOUT_POLICY, api_server_flags=[_IMAGE_VOLUMES])
     with ExitStack() as stack:
         scene = Scene(stack.enter_context(cluster), stack)
-        scene.hold_images()
+        scene.hold_images(cases)
         found = {}
-        for fault in dict.fromkeys(case.node for case in STUCK_PODS.values()):
+        for fault in dict.fromkeys(case.node for case in cases.values()):
             with scene.node_fault(fault):
-                found |= scene.ask_about([name for name, case in STUCK_PODS.items() if case.node == fault])
-    if "UPDATE_EXAMPLES" in os.environ:
-        write_recording({name: answer["read"] for name, answer in found.items()})
+                found |= scene.ask_about([name for name, case in cases.items() if case.node == fault])
+            if "UPDATE_EXAMPLES" in os.environ:
+                update_recording({name: answer["read"] for name, answer in found.items()}, STUCK_PODS)
     return found
 
 

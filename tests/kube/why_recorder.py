@@ -35,14 +35,15 @@ _UNUSED = {
 """The keys that the recording leaves out, to stay small."""
 
 
-def write_recording(calls_by_pod):
-    """Save one line for each pod, from the files that `main` has written."""
-    lines = (f"{json.dumps(name)}: {json.dumps(_inputs(calls))}" for name, calls in calls_by_pod.items())
+def update_recording(calls_by_pod, names):
+    """Replace the lines of some pods, from the files that `main` has written. Keep only those of `names`."""
+    inputs = json.loads(RECORDING.read_text()) | {name: _inputs(one) for name, one in calls_by_pod.items()}
+    lines = (f"{json.dumps(name)}: {json.dumps(inputs[name])}" for name in names if name in inputs)
     RECORDING.write_text("{\n" + ",\n".join(lines) + "\n}\n")
 
 
 def _inputs(calls):
-    inputs = {"secrets": {}, "explained": {}, "findings": {}}
+    inputs = {"secrets": {}, "explained": {}, "findings": {}, "asked": []}
     for name, arguments, result in calls:
         if name == "pod":
             inputs["pod"] = result
@@ -52,7 +53,9 @@ def _inputs(calls):
             inputs["events"] = result
         elif arguments[0] == "nodes" and result:
             inputs["node"] = {"status": {"conditions": result[0]["status"]["conditions"][-1:]}}
-        elif arguments[0] == "explain" and "--ask-registry" not in arguments:
+        elif "--ask-registry" in arguments:
+            inputs["asked"].append(result[0])
+        elif arguments[0] == "explain":
             inputs["explained"][arguments[-1]], inputs["now"] = result
         elif arguments[0] == "doctor":
             inputs["findings"][arguments[-1]] = [

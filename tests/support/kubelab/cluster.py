@@ -156,8 +156,12 @@ class KubeCluster:
         self.start_nodes(new)
         return new
 
-    def prepare_nodes(self, count: int = 1, **options: Any) -> list[KubeNode]:
-        """Add nodes that are still powered off. The options are the fields of `NodeSettings`."""
+    def prepare_nodes(self, count: int = 1, *, containerd: str = "", **options: Any) -> list[KubeNode]:
+        """Add nodes that are still powered off, by default with the cluster's containerd.
+
+        The other options are the fields of `NodeSettings`.
+        """
+        their_runtime = runtime(containerd, self.platform.name) if containerd else self.runtime
         settings = NodeSettings(**options)
         if settings.role == "server":
             settings = NodeSettings(**self._server_options | options)
@@ -173,7 +177,7 @@ class KubeCluster:
             directory.mkdir()
             cgroup = Cgroup(f"{self.network.prefix}/{name}")
             namespace = self._namespace(name, _FIRST_NODE + self._added - 1)
-            node = self.platform.node(name, self._added, namespace, directory, cgroup, self.runtime)
+            node = self.platform.node(name, self._added, namespace, directory, cgroup, their_runtime)
             joins = self.server if self._servers else None
             node.prepare(settings, joins=joins, dns=self.dns.address, files=files)
             new.append(node)

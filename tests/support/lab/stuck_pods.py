@@ -3,7 +3,7 @@
 `tests/kube/test_why.py` causes them on a real cluster, and `tests/unit/plugin` replays its recording.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 
 @dataclass(frozen=True)
@@ -45,6 +45,11 @@ class StuckPod:
 
     node: str = ""
     """A fault of the node or its mirror, or a sequence of events. These cases cannot run side by side."""
+
+    has_policy: bool = False
+    """Whether the node's containerd has a destination policy. That hides most of the registry's errors,
+    because the lab's registry has a private address.
+    """
 
     may_read_secrets: bool = True
     never_says: tuple[str, ...] = ("did you mean", "outage start")
@@ -199,4 +204,48 @@ STUCK_PODS = {
     ),
     "no-pause-image": StuckPod("denied", ("mirrored-pause", "sandbox"), node="no pause"),
     "node-down": StuckPod("", ("is not ready", "Kubelet stopped posting"), node="down"),
+}
+
+_MAY_BE_HIDDEN = (
+    *("wrong-private-tag", "wrong-tag-with-two-logins", "wrong-host", "rate-limit-with-two-logins"),
+    *("no-secret", "no-secret-for-basic", "wrong-password", "wrong-basic-password", "absent-secret"),
+    *("secret-for-another-host", "unreadable-secret", "login-without-access"),
+    *("registry-stopped", "firewall", "no-backend", "registry-503", "rate-limit"),
+    *("token-service-down", "token-host-unreachable", "bucket-403", "bucket-unreachable", "lost-layer"),
+    *("unknown-ca", "expired-with-private-ca", "certificate-for-another-name", "client-certificate"),
+    "plain-http",
+)
+"""These cases must get the same answer on a node with a destination policy."""
+
+STUCK_PODS |= {
+    **{f"{name}-policy": replace(STUCK_PODS[name], held="", has_policy=True) for name in _MAY_BE_HIDDEN},
+    # The mirror's probe cannot show these, because it has neither the node's CA nor the pod's login.
+    "private-bucket-403": StuckPod(
+        "download-refused", ("storage",), fault="bucket 403", access="token", login="right", has_policy=True
+    ),
+    "private-bucket-unreachable": StuckPod(
+        "hidden-download",
+        ("cannot connect to the storage", "firewall"),
+        fault="bucket unreachable",
+        access="token",
+        login="right",
+        has_policy=True,
+    ),
+    "no-secret-with-private-ca": StuckPod(
+        "denied",
+        (*_ADD_SECRET, "asked the registry again with no pull secret", "pull access denied"),
+        access="token",
+        trust="node's store",
+        has_policy=True,
+        never_says=("unknown", "inference"),
+    ),
+    "token-service-fails-logins": StuckPod(
+        "token-service",
+        ("asked the registry again with the pull secret", "503 Service Unavailable"),
+        fault="503 for logins",
+        access="token",
+        login="right",
+        has_policy=True,
+        never_says=("password", "inference"),
+    ),
 }

@@ -1,10 +1,13 @@
 """`why` on what a real kubelet and real mirrors have reported. `tests/kube/test_why.py` records it."""
 
 import json
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from kubectl_spegel_gossip import session
+from kubectl_spegel_gossip.asking import Asking
 from kubectl_spegel_gossip.causes import CAUSES
 from kubectl_spegel_gossip.diagnosis import diagnose
 from kubectl_spegel_gossip.kubelet import missing_pull_secrets, pulls_of
@@ -18,12 +21,19 @@ from lab.stuck_pods import STUCK_PODS
 RECORDED = json.loads((Path(__file__).parents[2] / "golden/stuck-pods.json").read_text())
 
 
-def failures(name, *, has_mirror=True):
-    return [one for one in diagnoses(name, has_mirror=has_mirror) if one.level == "fail"]
+@pytest.fixture(autouse=True)
+def _replay_reports(monkeypatch):
+    """`Asking` gets the mirror's recorded reports in place of a `Kubectl`."""
+    monkeypatch.setattr(session, "query", lambda reports, *_, **__: (next(reports), 0))
 
 
-def diagnoses(name, *, has_mirror=True):
-    recorded = RECORDED[name]
+def failures(name, **options):
+    return [one for one in diagnoses(name, **options) if one.level == "fail"]
+
+
+def diagnoses(name, *, has_mirror=True, may_ask=True):
+    recorded, is_absent = RECORDED[name], STUCK_PODS[name].node == "no mirror"
+    ask = partial(Asking(iter(recorded["asked"])).ask, None)
     pod, events = recorded["pod"], recorded["events"]
     secrets = {
         one["name"]: recorded["secrets"].get(one["name"]) for one in pod["spec"].get("imagePullSecrets", [])
@@ -35,7 +45,8 @@ def diagnoses(name, *, has_mirror=True):
             for key in ("explained", "findings")
         )
         mirror = MirrorAccount(
-            absence="the node's mirror is not running" if STUCK_PODS[name].node == "no mirror" else "",
+            absence="the node's mirror is not running" if is_absent else "",
+            ask=ask if may_ask and not is_absent else None,
             explained=explained.get(full_name(pull.image), {}),
             findings=lambda: findings.get(full_name(pull.image), []),
             now=recorded.get("now", 0),
