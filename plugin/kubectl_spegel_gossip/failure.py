@@ -101,15 +101,12 @@ def explain_failure(evidence: Evidence) -> Answer:
     5. A fact from after the attempt, such as another node's pull, says nothing about that attempt.
     6. Without evidence, the cause is unknown, and there is no remedy.
     """
-    cause, error = evidence.cause, evidence.error
+    cause = evidence.cause
     if not (cause.is_hidden or (cause.may_hide and not evidence.mirror.absence)):
         return _explain_error(evidence)
-    if error.is_resolved and (not error.digest or _may_stand_in(evidence.probe, evidence)):
-        # containerd cannot repeat a download, but the probe of a public image has repeated it.
-        return _infer(evidence, "")
     reply = _ask_again(evidence)
     if reply.obstacle:
-        return _infer(evidence, reply.obstacle)
+        return _infer(evidence, cause, reply.obstacle)
     return replace(_explain_reply(evidence, reply), asked_with=evidence.login.sent)
 
 
@@ -118,6 +115,8 @@ def _ask_again(evidence: Evidence) -> Reply:
     mirror, image, error = evidence.mirror, evidence.pull.image, evidence.error
     if mirror.ask is None:
         return Reply(obstacle=mirror.absence or "you may not run commands in the mirror's pod")
+    if error.is_resolved and not error.digest:
+        return Reply(obstacle="the error does not say which download has failed")
     if (logins := evidence.login.logins) is None:
         return Reply(obstacle="you may not read the pod's pull secrets")
     name = f"{repository_of(image)}@{error.digest}" if error.is_resolved else full_name(image)
@@ -127,17 +126,17 @@ def _ask_again(evidence: Evidence) -> Reply:
 def _explain_reply(evidence: Evidence, reply: Reply) -> Answer:
     if not reply.errors:
         if evidence.error.is_resolved:  # A download can fail although the `HEAD` for it succeeds.
-            return _infer(evidence, "")
+            return _infer(evidence, evidence.cause)
         return _with_context(in_words(RECOVERED, evidence), evidence)
     direct = replace(evidence, repeated=reply.errors, read_login=lambda: evidence.login)
     error, is_layer = direct.error, evidence.error.is_about_blob
     if is_layer and direct.cause.code == "blob-missing":
-        answer = _with_context(in_words(LAYER_NOT_FOUND, evidence), evidence)
+        answer = _infer(evidence, LAYER_NOT_FOUND)
     elif is_layer and error.status and "/manifests/" in error.url:
-        answer = _with_context(in_words(LAYER_AS_MANIFEST, evidence), evidence)
+        answer = _infer(evidence, LAYER_AS_MANIFEST)
     elif direct.cause.code == "timeout" and (probe := direct.probe) and probe["code"] in _NO_CONNECTION:
         # containerd tries to connect for minutes before it says so, and the mirror does not wait for that.
-        answer = _with_context(_inferred(probe, evidence), evidence, probe)
+        answer = _infer(direct, direct.cause)
     else:
         answer = _explain_error(direct)
     return replace(answer, registry_error=error.direct_text)
@@ -154,29 +153,25 @@ def _explain_error(evidence: Evidence) -> Answer:
         elif cause.code == "not-found" and probe["code"] != cause.code:
             # A cache's 404 outranks the registry's error in containerd, and the probe reports both.
             answer = _adding(answer, f"{_name_of_probe(evidence)} says: {probe['reason']}")
-        elif (message := probe["values"].get("message")) and not error.message:
+        elif (message := probe["values"].get("message")) and not (error.message or error.direct_text):
             answer = _adding(answer, f'it tells a test without a login: "{message}"')
     return _with_context(answer, evidence, probe)
 
 
-def _infer(evidence: Evidence, obstacle: str) -> Answer:
-    """Explain a hidden error by the probe. `obstacle` says why containerd has not asked the registry."""
-    probe = evidence.probe
-    if evidence.cause.may_hide:
+def _infer(evidence: Evidence, known: Cause, obstacle: str = "") -> Answer:
+    """Explain a hidden error by the probe, or else as `known`. `obstacle` has kept containerd from asking."""
+    probe, test = evidence.probe, _name_of_probe(evidence)
+    if known.may_hide:
         answer = replace(in_words(ENTRY_CERTIFICATE, evidence), is_inferred=True)
     elif probe and _may_stand_in(probe, evidence):
-        answer = _inferred(probe, evidence)
+        answer = replace(_of_probe(probe, evidence), is_inferred=True)
+        answer = _adding(answer, f"that is an inference from {test}, because the pod's own error is hidden")
     else:
-        answer = in_words(evidence.cause, evidence)
-        answer = _adding(answer, f"{_name_of_probe(evidence)} says: {probe['reason']}") if probe else answer
+        answer = in_words(known, evidence)
+        answer = _adding(answer, f"{test} says: {probe['reason']}") if probe else answer
     if obstacle:
         answer = _adding(answer, f"containerd did not ask the registry again, because {obstacle}")
     return _with_context(answer, evidence, probe)
-
-
-def _inferred(probe: Json, evidence: Evidence) -> Answer:
-    note = f"that is an inference from {_name_of_probe(evidence)}, because the pod's own error is hidden"
-    return replace(_adding(_of_probe(probe, evidence), note), is_inferred=True)
 
 
 def _name_of_probe(evidence: Evidence) -> str:
@@ -242,10 +237,10 @@ def _host(evidence: Evidence) -> str:
     return evidence.error.host or servers.get(evidence.error.phase, "{}").format(evidence.registry)
 
 
-def _may_stand_in(probe: Json | None, evidence: Evidence) -> bool:
+def _may_stand_in(probe: Json, evidence: Evidence) -> bool:
     """Return whether a pull with the pod's login has probably met what the probe has met."""
     error = evidence.error
-    if not probe or probe["code"] == "served" or (error.is_resolved and not probe["values"].get("digest")):
+    if probe["code"] == "served" or (error.is_resolved and not probe["values"].get("digest")):
         return False
     if not (_depends_on_login(probe) and evidence.login.secrets):
         return True

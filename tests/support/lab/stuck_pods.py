@@ -207,11 +207,11 @@ STUCK_PODS = {
 }
 
 _MAY_BE_HIDDEN = (
-    *("wrong-private-tag", "wrong-tag-with-two-logins", "wrong-host", "rate-limit-with-two-logins"),
+    *("wrong-private-tag", "wrong-host", "rate-limit-with-two-logins"),
     *("no-secret", "no-secret-for-basic", "wrong-password", "wrong-basic-password", "absent-secret"),
     *("secret-for-another-host", "unreadable-secret", "login-without-access"),
     *("registry-stopped", "firewall", "no-backend", "registry-503", "rate-limit"),
-    *("token-service-down", "token-host-unreachable", "bucket-403", "bucket-unreachable", "lost-layer"),
+    *("token-service-down", "token-host-unreachable", "bucket-403"),
     *("unknown-ca", "expired-with-private-ca", "certificate-for-another-name", "client-certificate"),
     "plain-http",
 )
@@ -219,6 +219,16 @@ _MAY_BE_HIDDEN = (
 
 STUCK_PODS |= {
     **{f"{name}-policy": replace(STUCK_PODS[name], held="", has_policy=True) for name in _MAY_BE_HIDDEN},
+    # containerd does not say why a login or a download has failed, if another request got a response.
+    "wrong-tag-with-two-logins-policy": replace(
+        STUCK_PODS["wrong-tag-with-two-logins"], says=("image name",), has_policy=True
+    ),
+    "bucket-unreachable-policy": StuckPod(
+        "registry-fails", ("cdn.lab:1", "inference"), fault="bucket unreachable", has_policy=True
+    ),
+    "lost-layer-policy": StuckPod(
+        "hidden-download", ("has lost the layer", "push"), fault="lost layer", has_policy=True
+    ),
     # The mirror's probe cannot show these, because it has neither the node's CA nor the pod's login.
     "private-bucket-403": StuckPod(
         "download-refused", ("storage",), fault="bucket 403", access="token", login="right", has_policy=True

@@ -83,6 +83,25 @@ def test_without_the_mirror_the_cause_is_at_most_less_precise(name):
     assert set(found) <= {"not-found" if cause == "not-served" else cause, *broader}
 
 
+def test_a_cause_is_inferred_only_if_containerd_cannot_show_it():
+    inferred = {name for name in STUCK_PODS if any(one.is_inferred for one in failures(name))}
+
+    assert inferred == {
+        "unreadable-secret-policy",
+        "firewall",
+        "firewall-policy",
+        "bucket-unreachable-policy",
+    }
+
+
+@pytest.mark.parametrize("name", [name for name, one in RECORDED.items() if one["asked"]])
+def test_without_asking_the_cause_is_unknown_or_marked_as_an_inference(name):
+    (failure,) = failures(name, may_ask=False)
+
+    assert failure.is_inferred or failure.cause in {"hidden", "hidden-download"}
+    assert "did not ask the registry again" in failure.reason
+
+
 @pytest.mark.parametrize("name", [name for name, case in STUCK_PODS.items() if not case.cause])
 def test_a_pod_that_waits_for_something_else_gets_its_own_status_quoted(name):
     recorded = RECORDED[name]
