@@ -52,6 +52,9 @@ MAX_COPIED_PULLS: Final = 128
 SYNC_INTERVAL: Final = 5.0
 """Seconds between saving and sending changed totals. The end of a pull triggers both at once."""
 
+MIN_SYNC_INTERVAL: Final = 1.0
+"""Seconds for which further pulls then share one update, because each update lists all recent pulls."""
+
 CROSS_ZONE_BYTES = Counter(
     "spegel_gossip_cross_zone_bytes",
     "Bytes received from peers in other topology zones, including warm images and spare copies. A transfer "
@@ -164,7 +167,7 @@ class Traffic(LedgerListener):
             while True:
                 with trio.move_on_at(next_beat(SYNC_INTERVAL)):
                     await self._is_due.wait()
-                self._is_due = trio.Event()
+                follows_pull, self._is_due = self._is_due.is_set(), trio.Event()
                 async with trio.open_nursery() as nursery:
                     if (own := self.own).version:
                         body = b""
@@ -175,6 +178,8 @@ class Traffic(LedgerListener):
                     self._put_changes()
                     with trio.move_on_after(SYNC_INTERVAL):
                         await self._writer.flush()
+                if follows_pull:
+                    await trio.sleep(MIN_SYNC_INTERVAL)
         finally:
             self._put_changes()
             await self._writer.flush_on_exit()
