@@ -21,6 +21,7 @@ manifests           loads manifests
 manifest_downloads  decides whether the registry or a peer sends a manifest
 docker_hub          decides whether Docker Hub would send that manifest
 blobs               serves blobs
+bursts              holds back the response for a name while containerd's download queue is long
 decline             declines a request so that a failed pull reports the registry's error
 responses           the response types, and the HTTP status of each exception
 

@@ -80,6 +80,7 @@ TASKS: Final = {
     "doubts-file": Task("saves which blobs the local images list without provenance"),
     "fact-sharing": Task("copies facts about images between nodes"),
     "manifest_downloads": Task("notices which manifests the registry has sent"),
+    "bursts": Task("follows containerd's download queue"),
     "rates-file": Task("saves the measured rates of registries"),
     "tcp-watch": Task("probes members over TCP"),
     "distances": Task("measures how far away the members are"),

@@ -27,6 +27,9 @@ SAMPLE_BYTES = 2 << 20
 DISK_SECONDS = 0.003
 """The time for opening or committing a blob, which containerd's database does one at a time."""
 
+PROGRESS_INTERVAL = 0.3
+"""Each pull lists all of containerd's ingests this often, once its name is resolved."""
+
 INFLATION = 2
 """The size of an unpacked layer, relative to its download."""
 
@@ -82,12 +85,21 @@ class Puller:
         self.unpacked = Counter()
         """The compressed bytes of each blob that were unpacked, for pulls or for the mirror."""
         self.running = 0
+        self.listed = 0.0
+        """How many ingests the pulls have listed for their progress reports. That costs no time here."""
+        self._reporting, self._counted_at = 0, 0.0
         self._unpacking = Counter()
         self._dirty = 0
         self._synced_at = 0
         self._numbers = itertools.count()
         self._node, self._shared_slots = node, trio.Semaphore(node.slots)
         self._hashing = trio.StrictFIFOLock()
+
+    def count_listings(self, *, reporting=0):
+        """Call this before the ingests change, and with each change of the number of resolved pulls."""
+        seconds, self._counted_at = trio.current_time() - self._counted_at, trio.current_time()
+        self.listed += self._reporting * len(self.containerd.ingests) * seconds / PROGRESS_INTERVAL
+        self._reporting += reporting
 
     async def store(self, size):
         if seconds := size / (self._node.ingest * MBIT):
@@ -163,8 +175,10 @@ class _Pull:
         self._idle = defaultdict(list)
         self._tokens = {}
         self._extraction = None
+        self._is_resolved = False
 
     def close(self):
+        self._puller.count_listings(reporting=-self._is_resolved)
         self._containerd.snapshots.pop(self._extraction, None)
         self._disconnect()
 
@@ -176,6 +190,8 @@ class _Pull:
     async def run(self, on_resolved):
         containerd = self._containerd
         built = containerd.catalog.parse(await self._resolve(on_resolved))
+        self._puller.count_listings(reporting=1)
+        self._is_resolved = True
         self._tokens.clear()
         if not containerd.has_destination_policy:
             self._disconnect()  # The downloads get a new HTTP client.
@@ -246,12 +262,14 @@ class _Pull:
             await containerd.wait_until_thawed()
             if digest not in containerd.blobs:
                 await self._puller.use_disk(seconds=DISK_SECONDS)
+                self._puller.count_listings()
                 ingest = containerd.open_ingest(f"{kind}-{digest}", digest, blob["size"], self._lease)
                 self._puller.started.add(digest)
                 with closing(ingest):
                     route = "manifests" if kind in {"index", "manifest"} else "blobs"
                     await self._download(ingest, f"{route}/{digest}")
                     await self._puller.use_disk(seconds=DISK_SECONDS)
+                    self._puller.count_listings()
                     ingest.commit(self._lease)
                 self._puller.trace(f"has {containerd.catalog.labels[digest]}")
         containerd.label_source(digest, self._name)

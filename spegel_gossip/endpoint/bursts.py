@@ -1,0 +1,111 @@
+"""Lets a burst of pulls enter containerd's download queue a few at a time.
+
+The transfer service queues the downloads of all pulls for a few slots. Each resolved pull lists every queued
+download three times a second, so that work grows with the square of the burst. Thirty pulls take most of a
+core, and any delay that the mirror adds makes them take it for longer.
+
+A pull whose name is still being resolved costs nothing. So while the queue is long, the mirror holds back its
+response for a new name. The pull loses no time, because its manifest would wait behind the same downloads.
+"""
+
+import math
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+import trio
+
+from spegel_gossip.interfaces.content import (
+    ContentEvent,
+    ImageChanged,
+    ImageRemoved,
+    PartialChanged,
+    PartialInterrupted,
+    PartialRemoved,
+)
+from spegel_gossip.oci.digest import Digest
+from spegel_gossip.oci.reference import Reference, repository_of
+
+QUEUE_PER_SLOT: Final = 4
+"""The length of a long queue, for each slot. It keeps the slots busy while a far registry resolves a name."""
+
+MAX_HOLD: Final = 20.0
+"""Seconds after its arrival at which a request is answered in any case. containerd waits 30 s."""
+
+RESOLVE_TIMEOUT: Final = 2.0
+"""Seconds for which a pull may take to reach the queue. It may have failed, which the mirror does not see."""
+
+
+class Bursts:
+    def __init__(self, shared_slots: Callable[[], int]) -> None:
+        """`shared_slots` returns how many download slots all pulls share. At 0, no pull is held."""
+        self._shared_slots = shared_slots
+        self._stored: set[Reference] = set()
+        self._begun_at: deque[float] = deque()
+        """When the pulls of the last `MAX_HOLD` seconds were let in."""
+
+        self._resolving: deque[tuple[float, str]] = deque()
+        """The time and repository of each such pull that has yet to request a download."""
+
+        self._queue: set[Digest] = set()
+        """The downloads that containerd has opened during the burst."""
+
+        self._was_busy_at = -math.inf
+        self._line = trio.StrictFIFOLock()
+        self._shortened = trio.lowlevel.ParkingLot()
+
+    async def wait_turn(self, name: Reference, *, arrived_at: float) -> None:
+        """Wait until the queue has room for a pull, unless the pull may need no download."""
+        if not self._shared_slots() or name in self._stored:
+            return
+        held_at = trio.current_time()
+        with trio.move_on_at(arrived_at + MAX_HOLD):
+            async with self._line:
+                while (wait := self._patience(held_at)) > 0:
+                    with trio.move_on_after(wait):
+                        await self._shortened.park()
+        self._begun_at.append(now := trio.current_time())
+        self._resolving.append((now, repository_of(name)))
+
+    def download_requested(self, name: Reference) -> None:
+        """Record that a pull has reached the queue."""
+        repository = repository_of(name)
+        if pull := next((one for one in self._resolving if one[1] == repository), None):
+            self._resolving.remove(pull)
+            self._shortened.unpark()
+
+    async def on_content(self, event: ContentEvent) -> None:
+        match event:
+            case PartialChanged(digest) if self._begun_at:
+                self._queue.add(digest)
+            case PartialRemoved(digest) | PartialInterrupted(digest) if digest in self._queue:
+                self._note_busy_slots()
+                self._queue.remove(digest)
+                self._shortened.unpark()
+            case ImageChanged(name):
+                self._stored.add(name)
+            case ImageRemoved(name):
+                self._stored.discard(name)
+            case _:
+                pass
+
+    def _patience(self, held_at: float) -> float:
+        """Return for how long the first pull in line may still be held. Free slots soon end every wait."""
+        now, limit = trio.current_time(), QUEUE_PER_SLOT * self._shared_slots()
+        self._forget_old_pulls(now)
+        if not 0 < limit <= min(len(self._begun_at), len(self._queue) + len(self._resolving)):
+            return 0.0
+        self._note_busy_slots()
+        return max(held_at, self._was_busy_at) + RESOLVE_TIMEOUT - now
+
+    def _note_busy_slots(self) -> None:
+        if len(self._queue) >= self._shared_slots():
+            self._was_busy_at = trio.current_time()
+
+    def _forget_old_pulls(self, now: float) -> None:
+        while self._resolving and self._resolving[0][0] <= now - RESOLVE_TIMEOUT:
+            self._resolving.popleft()
+        while self._begun_at and self._begun_at[0] <= now - MAX_HOLD:
+            self._begun_at.popleft()
+        if not self._begun_at:
+            self._queue.clear()
