@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass
 from itertools import cycle, product
+from math import inf
 from statistics import median
 
 from benchmarks import contestants, shapes
@@ -42,6 +43,8 @@ OWN_LAYERS = ((1_500_000,), (600_000, 40_000), (120_000,), (900_000, 200_000, 50
 
 MIRROR_CPU = "CPU ms of the mirrors per pull"
 CONTAINERD_CPU = "CPU ms of the containerds per pull"
+PER_REPOSITORY = "copies for each repository"
+"""A base layer counts for each repository, because the mirror shares a layer only within a repository."""
 
 
 def tiny_images(label: str) -> list[Artifact]:
@@ -65,13 +68,20 @@ class Shape:
 
     make: Callable[[str], list[Artifact]]
     node_rate: float
+    all_nodes_rate: float
+    """What the links of all nodes carry together while all pull, so that the shared cores can keep up."""
+
     registry_rate: float
     slow_registry_rate: float
 
 
 SHAPES = {
-    "tiny": Shape(make=tiny_images, node_rate=1000, registry_rate=80, slow_registry_rate=10),
-    "real": Shape(make=real_images, node_rate=20, registry_rate=1000, slow_registry_rate=7),
+    "tiny": Shape(
+        make=tiny_images, node_rate=1000, all_nodes_rate=inf, registry_rate=80, slow_registry_rate=10
+    ),
+    "real": Shape(
+        make=real_images, node_rate=20, all_nodes_rate=40, registry_rate=1000, slow_registry_rate=7
+    ),
 }
 
 
@@ -80,12 +90,14 @@ def run_round(shape: Shape, count: int, name: str, made: Sequence[Artifact]) -> 
         lab.registry.start(is_private=True)
         wanted = {lab.registry.push(one, f"team/app{number}"): one for number, one in enumerate(made)}
         for node in lab.nodes:
-            node.namespace.limit_bandwidth(shape.node_rate)
+            node.namespace.limit_bandwidth(min(shape.node_rate, shape.all_nodes_rate / count))
         *nodes, newcomer = lab.nodes
         # Spegel is not ready without a peer.
         first = lab.nodes if (name, count) == ("spegel", 1) else nodes
         mirrors = stack.enter_context(contestants.started(lab, name, nodes=first))
         figures = {"new": _pull_all(lab, nodes, wanted, mirrors, shape.registry_rate)}
+        for node in lab.nodes:
+            node.namespace.limit_bandwidth(shape.node_rate)
         if newcomer not in first:
             mirrors |= stack.enter_context(contestants.started(lab, name, nodes=[newcomer], members=nodes))
         figures["new node"] = _pull_all(lab, [newcomer], wanted, mirrors, shape.slow_registry_rate)
@@ -99,7 +111,7 @@ def _pull_all(
     mirrors: Mapping[Node, Process],
     rate: float,
 ) -> dict[str, float]:
-    """The time is that of the last pull. A copy is the sum of all images, each with its base layers."""
+    """The time is that of the last pull. A copy is what one node needs."""
     programs = {CONTAINERD_CPU: [node.containerd.process for node in nodes], MIRROR_CPU: [*mirrors.values()]}
 
     def cpu_seconds() -> dict[str, float]:
@@ -119,11 +131,13 @@ def _pull_all(
     with ThreadPoolExecutor(len(pulls)) as pool:
         list(pool.map(pull, *zip(*pulls, strict=True)))
     seconds = time.monotonic() - started_at
+    sent, blobs = lab.registry.blob_bytes(), [blob for one in wanted.values() for blob in one.blobs]
     return {
         "seconds": seconds,
         BUSY: (busy_cpu_seconds() - busy_before) / seconds,
         **{figure: 1000 * (now - cpu_before[figure]) / len(pulls) for figure, now in cpu_seconds().items()},
-        "copies": lab.registry.blob_bytes() / sum(blob.size for one in wanted.values() for blob in one.blobs),
+        "copies": sent / sum({blob.digest: blob.size for blob in blobs}.values()),
+        PER_REPOSITORY: sent / sum(blob.size for blob in blobs),
     }
 
 
@@ -138,7 +152,7 @@ def report(bench: Bench, shape: str, count: int, name: str, results: Mapping[str
         return median(results[contestant][figure])
 
     if shape == "real":
-        bench.at_most("new, most copies", max(results[name]["new, copies"]), 1.1)
+        bench.at_most(f"new, most {PER_REPOSITORY}", max(results[name][f"new, {PER_REPOSITORY}"]), 1.1)
     if "no_mirror" in results:
         plain = of("no_mirror", "new, seconds")
         limit = round(1.25 * plain + 0.5, 1) if shape == "real" else time_bound(plain)

@@ -6,6 +6,7 @@ yields its header and then its rows. The names in `PARAGRAPHS` give a paragraph 
 
 import re
 from collections.abc import Callable, Iterator, Sequence
+from itertools import product
 from pathlib import Path
 from textwrap import fill
 
@@ -16,6 +17,8 @@ from benchmarks.harness import ROOT, time_bound
 from benchmarks.herds import CASES as HERDS
 from benchmarks.pulls import BUSY, CPU
 from benchmarks.saved import NotSavedError, Results
+from benchmarks.starts import CONTAINERD_CPU, MIRROR_CPU
+from benchmarks.starts import NODES as STARTING_NODES
 from benchmarks.summary import COPIES
 from benchmarks.uneven import CASES as UNEVEN
 
@@ -186,6 +189,36 @@ def busy(saved: Results) -> Rows:
     yield "the same run (the idle nodes' time)", "", idle_nodes
     copies = spread(saved.values("busy", "first_herd-ours", "copies"))
     yield "no busy pods, but eight nodes share two cores while they pull 100 MB", copies, "not compared"
+
+
+@table
+def starts(saved: Results) -> Rows:
+    yield "images", "who pulls them all", *COLUMNS
+    for shape, images in {"tiny": "30 tiny", "real": "20 of real shapes"}.items():
+        for case, count in product(("new", "new node"), STARTING_NODES):
+            nodes = "1 node" if count == 1 else f"{count} nodes"
+            names = f"{case}, seconds", f"{case}, copies"
+            yield (
+                images,
+                nodes if case == "new" else f"a new node beside {nodes}",
+                *(timed(saved, "starts", f"{shape}_{count}-{one}", *names) for one in CONTESTANTS),
+            )
+
+
+@table
+def starts_cpu(saved: Results) -> Rows:
+    columns = {**CONTESTANTS, "before": "0.20.0"}
+    yield "three nodes pull 30 tiny images", *columns.values()
+    for name, digits in ("seconds", 1), (CONTAINERD_CPU, 0), (MIRROR_CPU, 0):
+        yield (
+            name,
+            *(
+                ""
+                if (name, one) == (MIRROR_CPU, "no_mirror")
+                else spread(saved.values("starts", f"tiny_3-{one}", f"new, {name}"), digits)
+                for one in columns
+            ),
+        )
 
 
 @table
