@@ -5,12 +5,15 @@ A wrong answer would give one login the grants of another, so every doubt makes 
 
 import base64
 import json
+import math
 import secrets
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 from urllib.parse import urlsplit
+
+import trio
 
 from spegel_gossip.interfaces.pulling import PullLogin
 from spegel_gossip.oci.endpoint import RegistryEndpoint
@@ -18,8 +21,15 @@ from spegel_gossip.oci.reference import Reference
 from spegel_gossip.probes.login import NO_LOGIN, UNREADABLE_LOGIN, LoginIdentity, login_key
 from spegel_gossip.pullpath.containerd_config.configuration import read_once
 from spegel_gossip.pullpath.model import PullPath
+from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.resources import run_in_thread
 from spegel_gossip.util.textfiles import lowercase_keys
+
+RETRY_INTERVAL: Final = 60.0
+"""Seconds for which CRI is not asked again after it has shown no headers, because pulls wait for it."""
+
+MAX_REGISTRIES: Final = 256
+"""At the limit, CRI is asked again sooner for the oldest registry."""
 
 type AskForHeaders = Callable[[Reference], Awaitable[Mapping[str, str] | None]]
 """Returns the headers that CRI adds to each request, or None if they are unknown."""
@@ -36,6 +46,8 @@ class OwnLogins:
         self._with_unknown_settings = replace(UNREADABLE_LOGIN, host_key=secrets.token_hex())
         """An unread header or certificate may authorize the pull, so no other process shares this key."""
 
+        self._unanswered_at: BoundedTable[str, float] = BoundedTable(MAX_REGISTRIES)
+
     async def of(self, registry: str) -> LoginIdentity:
         login = await run_in_thread(self._read, registry, abandon_on_cancel=True)
         return login or self._with_unknown_settings
@@ -43,10 +55,17 @@ class OwnLogins:
     async def host_key(self, name: Reference, ask_cri: AskForHeaders) -> str:
         """Return what binds a secret's grant. If the `registry` table is unknown, CRI shows its headers."""
         login = await run_in_thread(self._read, name.registry, abandon_on_cancel=True)
-        if login is None and (headers := await ask_cri(name)) is not None:
+        if login is None and (headers := await self._headers(name, ask_cri)) is not None:
             table = {"headers": {one: value.split(", ") for one, value in headers.items() if one != "accept"}}
             login = await run_in_thread(self._read, name.registry, table, abandon_on_cancel=True)
         return (login or self._with_unknown_settings).host_key
+
+    async def _headers(self, name: Reference, ask_cri: AskForHeaders) -> Mapping[str, str] | None:
+        if trio.current_time() < self._unanswered_at.get(name.registry, -math.inf) + RETRY_INTERVAL:
+            return None
+        if (headers := await ask_cri(name)) is None:
+            self._unanswered_at[name.registry] = trio.current_time()
+        return headers
 
     def _read(self, registry: str, shown: Mapping[str, Any] | None = None) -> LoginIdentity | None:
         """Return None if only the `registry` table is unknown. `shown` takes that table's place."""

@@ -107,6 +107,9 @@ def opinion_of(containerd, state_dir, *, release, may_redirect, hosts, own):
     async def is_redirect_allowed(*_):
         return may_redirect
 
+    async def host_key(_name, _ask_cri):
+        return ""
+
     async def own_login(_registry):
         return own
 
@@ -124,7 +127,7 @@ def opinion_of(containerd, state_dir, *, release, may_redirect, hosts, own):
         path,
         containerd.tester,
         DirectTester(containerd, state_dir, cri_headers),
-        SimpleNamespace(of=own_login),
+        SimpleNamespace(of=own_login, host_key=host_key),
     )
 
 

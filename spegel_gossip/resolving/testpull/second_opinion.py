@@ -162,7 +162,7 @@ class ContainerdOpinion:
         if self._path.has_transfer_service():
             result = await self.direct.pull(image, host, deadline=deadline)
         # The node's headers and client certificates may be a login, and CRI would send them.
-        elif may_redirect and not (await self.own_login(image.registry)).host_key:
+        elif may_redirect and not await self.host_key(image):
             result = await self.tester.pull(image, host, Route.FIRST, deadline=deadline)
         else:
             result = Result.UNSUPPORTED

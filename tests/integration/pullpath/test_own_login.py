@@ -121,6 +121,12 @@ async def test_headers_that_are_neither_read_nor_shown_keep_a_secrets_grant_from
     assert len({"", await host_key(node("[")), await host_key(node("["))}) == 3
 
 
+async def test_cri_is_not_asked_again_at_once_after_it_has_shown_no_headers(node):
+    logins = node("[")
+
+    assert await host_key(logins) == await host_key(logins, {"x-key": "a"})
+
+
 async def test_a_file_that_containerd_may_not_have_read_gives_no_login(node, tmp_path):
     assert await node(f'imports = ["gone.toml"]\n{HUB}{PLAIN}').of("docker.io") == UNREADABLE_LOGIN
     running, restarted = node(HUB + PLAIN), node(HUB + PLAIN)
