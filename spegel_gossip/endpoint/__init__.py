@@ -12,6 +12,7 @@ server              passes requests to the application, and sends its responses
 app                 the Quart application: every route, and the error handlers
 mirror              takes a request through test pulls, logins and the pause, and declines a miss
 logins              asks containerd for the pull secret, under the policy `login`
+bursts              holds a new pull back while containerd's download queue is long
 hooks               the other parts of the node that the mirror consults first
 content             finds the content: the filters, then the local store, then peers
 repository_view     limits a request to the blobs of its repository
@@ -21,7 +22,6 @@ manifests           loads manifests
 manifest_downloads  decides whether the registry or a peer sends a manifest
 docker_hub          decides whether Docker Hub would send that manifest
 blobs               serves blobs
-bursts              holds back the response for a name while containerd's download queue is long
 decline             declines a request so that a failed pull reports the registry's error
 responses           the response types, and the HTTP status of each exception
 

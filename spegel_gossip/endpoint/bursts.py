@@ -4,8 +4,11 @@ The transfer service queues the downloads of all pulls for a few slots. Each res
 download three times a second, so that work grows with the square of the burst. Thirty pulls take most of a
 core, and any delay that the mirror adds makes them take it for longer.
 
-A pull whose name is still being resolved costs nothing. So while the queue is long, the mirror holds back its
-response for a new name. The pull loses no time, because its manifest would wait behind the same downloads.
+A pull whose name is still being resolved costs nothing. So while the queue is long, the request for a new
+name waits. The pull loses no time, because its manifest would wait behind the same downloads.
+
+The wait comes before the name is resolved. Otherwise the pull would look like one that has failed at the
+registry, and a tag's confirmation would be dated too early.
 """
 
 import math
@@ -25,12 +28,13 @@ from spegel_gossip.interfaces.content import (
 )
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference, repository_of
+from spegel_gossip.util.multimap import MultiMap
 
 QUEUE_PER_SLOT: Final = 4
 """The length of a long queue, for each slot. It keeps the slots busy while a far registry resolves a name."""
 
 MAX_HOLD: Final = 20.0
-"""Seconds after its arrival at which a request is answered in any case. containerd waits 30 s."""
+"""Seconds after which a pull is let in anyway. containerd waits 30 s for a response."""
 
 RESOLVE_TIMEOUT: Final = 2.0
 """Seconds for which a pull may take to reach the queue. It may have failed, which the mirror does not see."""
@@ -40,7 +44,9 @@ class Bursts:
     def __init__(self, shared_slots: Callable[[], int]) -> None:
         """`shared_slots` returns how many download slots all pulls share. At 0, no pull is held."""
         self._shared_slots = shared_slots
-        self._stored: set[Reference] = set()
+        self._stored: MultiMap[str, Reference] = MultiMap()
+        """The node's images by repository. Another tag there may be the same image, which needs no slot."""
+
         self._begun_at: deque[float] = deque()
         """When the pulls of the last `MAX_HOLD` seconds were let in."""
 
@@ -54,18 +60,19 @@ class Bursts:
         self._line = trio.StrictFIFOLock()
         self._shortened = trio.lowlevel.ParkingLot()
 
-    async def wait_turn(self, name: Reference, *, arrived_at: float) -> None:
-        """Wait until the queue has room for a pull, unless the pull may need no download."""
-        if not self._shared_slots() or name in self._stored:
-            return
+    async def wait_turn(self, name: Reference) -> float:
+        """Wait until the queue has room for a pull, and return the seconds that this took."""
+        if not self._shared_slots() or repository_of(name) in self._stored:
+            return 0.0
         held_at = trio.current_time()
-        with trio.move_on_at(arrived_at + MAX_HOLD):
+        with trio.move_on_after(MAX_HOLD):
             async with self._line:
                 while (wait := self._patience(held_at)) > 0:
                     with trio.move_on_after(wait):
                         await self._shortened.park()
         self._begun_at.append(now := trio.current_time())
         self._resolving.append((now, repository_of(name)))
+        return now - held_at
 
     def download_requested(self, name: Reference) -> None:
         """Record that a pull has reached the queue."""
@@ -83,9 +90,9 @@ class Bursts:
                 self._queue.remove(digest)
                 self._shortened.unpark()
             case ImageChanged(name):
-                self._stored.add(name)
+                self._stored.add(repository_of(name), name)
             case ImageRemoved(name):
-                self._stored.discard(name)
+                self._stored.discard(repository_of(name), name)
             case _:
                 pass
 

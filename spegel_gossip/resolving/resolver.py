@@ -131,20 +131,21 @@ class Resolver:
         manifests: ManifestSource,
         *,
         may_hang: bool,
+        waited: float = 0.0,
         login: LoginIdentity | None = None,
     ) -> tuple[VerifiedManifest, str]:
         """Resolve an image name to a manifest that is stored in the cluster.
 
         Return the manifest, and a message that says why the cluster answered instead of the registry.
-        `may_hang` is whether the runtime would wait forever for a silent registry. `login` is the pull's
-        secret or `NO_LOGIN`, if the mirror has asked for that.
+        `may_hang` is whether the runtime would wait forever for a silent registry, and `waited` how many
+        seconds it has waited already. `login` is the pull's secret or `NO_LOGIN`, if the mirror has asked.
 
         Raises:
             DeferredToRegistryError: the upstream registry must resolve the name.
             RegistryDownError: the same, but a probe has failed, and its error explains a failed pull.
         """
         policy = effective_policy(name, self._config)
-        began_at = trio.current_time()
+        began_at = trio.current_time() - waited
         if login:
             login = await self.effective_login(name, login)
         failed = self._attempts.take_failed(name, self._catalog.unix_ms(), login.key if login else None)

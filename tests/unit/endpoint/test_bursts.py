@@ -1,6 +1,7 @@
 """When the mirror holds back its response for a name, and what ends the wait."""
 
 from contextlib import asynccontextmanager
+from dataclasses import replace
 
 import pytest
 import trio
@@ -35,7 +36,7 @@ class Burst:
 
     async def arrive(self, numbers):
         async def pull(number):
-            await self.bursts.wait_turn(name(number), arrived_at=trio.current_time())
+            await self.bursts.wait_turn(name(number))
             self.begun.append(number)
 
         for number in numbers:
@@ -94,9 +95,9 @@ async def test_a_mirror_that_steps_aside_lets_every_pull_in(autojump_clock):
         assert len(burst.begun) == 30
 
 
-async def test_a_stored_image_is_not_held_because_it_may_need_no_download(autojump_clock):
+async def test_a_new_tag_beside_a_stored_image_is_not_held_because_it_may_need_no_download(autojump_clock):
     async with a_full_queue() as burst:
-        await burst.bursts.on_content(ImageChanged(name(40), blob(40), 0.0))
+        await burst.bursts.on_content(ImageChanged(replace(name(40), tag="v0"), blob(40), 0.0))
         await burst.arrive([40])
         assert burst.begun[-1] == 40
 
