@@ -58,7 +58,10 @@ class MirrorAccount:
         return self.findings()
 
     def causes(self, basis: str) -> list[Json]:
-        """Return the causes that the mirror has found by one kind of evidence: `probe` or `pace`."""
+        """Return the causes of a slow or failed pull that the mirror has found in one way.
+
+        `basis` is `probe` for what a request to the registry has shown, and `pace` for the pull's speed.
+        """
         found = (one["image_cause"] for one in self._findings if "image_cause" in one)
         return [cause for cause in found if cause["basis"] == basis]
 

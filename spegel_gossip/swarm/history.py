@@ -139,7 +139,10 @@ class History:
             self._on_changed()
 
     def cap(self, now: float) -> None:
-        """For `CAP_TTL`, take this node's own link or disk as the limit, because no source was faster."""
+        """Record that the registry was no faster than peers, so this node's own link or disk is the limit.
+
+        For the next `CAP_TTL` seconds, no registry is expected to exceed this node's `capacity`.
+        """
         self._capped_until = now + CAP_TTL
 
     def measured(self, registry: str, rates: Rates, now: float) -> None:

@@ -113,7 +113,10 @@ class Participant:
         return now < min(self.paused_until, self.reported_at + REPEAT_INTERVAL) and report == self.report
 
     def can_reach(self, zone: Zone) -> bool:
-        """Return whether this reader prefers a zone to the registry. The owner is inside its reach."""
+        """Return whether a zone is near enough for this reader to prefer its nodes to the registry.
+
+        Distances are round-trip times from the owner. A zone at the reader's own distance always counts.
+        """
         reach = (self.report.reach_ms or math.inf) / 1000
         return zone.distance <= reach or zone.distance == self.zone.distance
 

@@ -210,7 +210,10 @@ class Pulls:
             self.checks.append(BlobProbe(entry.pull, fetch.digest))
 
     def checked(self, pull: Pull, now: float, *, is_serving: bool, rate: float = math.inf) -> None:
-        """Record a probe's result. This node's busy CPUs may have lowered the `rate` of a timed probe."""
+        """Record whether the registry has served a probe, and at which `rate` if the probe was timed.
+
+        Busy CPUs on this node slow a probe down, so the rate is scaled up to make up for them.
+        """
         pull.probed(now, self._take_lease, is_serving=is_serving, rate=rate * self._contention.multiplier)
 
     # Messages and time.

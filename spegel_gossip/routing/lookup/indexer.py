@@ -85,7 +85,10 @@ class ImageIndexer:
             self.enqueue(replace(image, name=name, is_spare=True))
 
     def image_removed(self, name: Reference) -> None:
-        """A queued image is still indexed, because the layers of a filtered image may outlast its name."""
+        """Forget an image, but leave it in the queue if it is waiting to be indexed.
+
+        Its layers may stay in the store. If a filter excludes the image, the indexer must still hide them.
+        """
         if (image := self._images.pop(name, None)) is not None:
             for digest in image.listed:
                 self._unproven.discard(digest, image)
