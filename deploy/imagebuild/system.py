@@ -5,7 +5,6 @@ It has no shell and no package manager.
 
 import io
 import json
-import tarfile
 from collections.abc import Mapping
 from dataclasses import replace
 
@@ -43,8 +42,6 @@ ADDED = {
     "etc/passwd": Entry(b"root:x:0:0:root:/:/\nspegel-gossip:x:65532:65532::/:/\n"),
     "etc/group": Entry(b"root:x:0:\nspegel-gossip:x:65532:\n"),
     "etc/nsswitch.conf": Entry(b"hosts: files dns\n"),
-    # The kubectl plugin of 0.19.0 calls the interpreter by this name.
-    "usr/bin/python3.11": Entry(mode=0o777, kind=tarfile.SYMTYPE, target=f"/{PREFIX}/bin/{PYTHON}"),
 }
 
 

@@ -77,7 +77,7 @@ def _forward(listener: socket.socket, session: Session) -> None:
             with suppress(BlockingIOError, ConnectionAbortedError):
                 connection, channel = listener.accept()[0], next(channels)
                 connection.setblocking(True)
-                session.writer.send_message(open=channel, address=session.mirror.status_address)
+                session.writer.send_message(open=channel)
                 connections.add(channel, connection)
             if frame := session.receive(POLL_INTERVAL):
                 connections.deliver(*frame)

@@ -112,16 +112,21 @@ def in_background(work: Callable[[], object]) -> threading.Thread:
     return thread
 
 
-def _connect_to_page(address: tuple[Any, ...]) -> socket.socket:
-    """Connect to the status page's Unix socket. Release 0.19.0 has none, and serves the page at `address`."""
+def _admin_socket() -> Path:
     state = os.environ.get("SPEGEL_GOSSIP_STATE_DIR") or "/var/lib/spegel-gossip"
-    admin = Path(os.environ.get("SPEGEL_GOSSIP_ADMIN_SOCKET") or f"{state}/admin.sock")
-    path = admin.with_name("page.sock" if admin.name == "admin.sock" else f"{admin.name}.page")
-    with socket.socket(socket.AF_UNIX) as page, suppress(FileNotFoundError, ConnectionRefusedError):
-        page.settimeout(CONNECT_TIMEOUT)
-        page.connect(os.fspath(path))
-        return page.dup()
-    return socket.create_connection(address, CONNECT_TIMEOUT)
+    return Path(os.environ.get("SPEGEL_GOSSIP_ADMIN_SOCKET") or f"{state}/admin.sock")
+
+
+def _page_socket() -> Path:
+    admin = _admin_socket()
+    return admin.with_name("page.sock" if admin.name == "admin.sock" else f"{admin.name}.page")
+
+
+def _connect(path: Path) -> socket.socket:
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.settimeout(CONNECT_TIMEOUT)
+        connection.connect(os.fspath(path))
+        return connection.dup()
 
 
 def _forward(frames: Iterator[tuple[int, bytes]], writer: FrameWriter) -> None:
@@ -130,10 +135,9 @@ def _forward(frames: Iterator[tuple[int, bytes]], writer: FrameWriter) -> None:
         if channel != CONTROL:
             connections.deliver(channel, content)
             continue
-        message = json.loads(content)
-        opened, address = message["open"], tuple(message["address"])
+        opened = json.loads(content)["open"]
         try:
-            connection = _connect_to_page(address)
+            connection = _connect(_page_socket())
         except OSError:
             writer.send(opened, b"")
         else:

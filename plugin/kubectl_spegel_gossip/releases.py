@@ -57,12 +57,6 @@ class Mirror:
                 return unix_time(status["state"]["running"]["startedAt"])
         return None
 
-    @property
-    def status_address(self) -> tuple[str, int]:
-        container = mirror_container(self.pod["spec"])
-        port = next(one["containerPort"] for one in container["ports"] if one["name"] == "status")
-        return self.pod["status"]["podIP"], port
-
 
 def is_ready(node_or_pod: Json) -> bool:
     conditions = node_or_pod["status"].get("conditions", [])

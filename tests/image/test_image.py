@@ -70,9 +70,7 @@ def test_nothing_that_the_program_imports_was_pruned(root):
     run("chroot", root, PYTHON, "-Ic", IMPORT_EVERYTHING, timeout=200)
 
     assert run("chroot", root, "/usr/local/bin/spegel-gossip", "version").strip() == __version__
-    # The second name is the one that the previous release's plugin calls.
-    for name in (session.PYTHON, "python3.11"):
-        assert run("chroot", root, name, "-V").startswith("Python 3.15.")
+    assert run("chroot", root, session.PYTHON, "-V").startswith("Python 3.15.")
 
 
 def test_cached_bytes_are_read_without_a_thread(root):

@@ -209,23 +209,10 @@ def test_the_dashboard_streams_the_status_page_and_moves_to_another_pod(cluster,
             with browser.open(url, timeout=WAIT_TIMEOUT) as page:
                 assert page.read().endswith(b"</html>\n")
 
-        cluster.set(pods=[mirror_pod("n2", port=cluster.port)])
+        cluster.set(pods=[mirror_pod("n2")])
         os.kill(int((cluster.directory / "session.pid").read_text()), signal.SIGKILL)
         job.wait_for("the status page of node n2")
         with browser.open(f"{url}/livez", timeout=WAIT_TIMEOUT) as probe:
-            assert probe.status == 200
-        job.press_ctrl_c()
-
-        assert job.wait().code == 130
-
-
-def test_the_dashboard_uses_the_status_port_of_a_mirror_without_the_pages_socket(cluster, laptop, tmp_path):
-    cluster.set(environment=cluster.describe()["environment"] | {"SPEGEL_GOSSIP_STATE_DIR": str(tmp_path)})
-
-    with laptop.start("dashboard", "--port=0") as job:
-        job.wait_for("Ctrl-C")
-        [url] = re.findall(r"http://127\.0\.0\.1:\d+", job.text("stdout"))
-        with build_opener(ProxyHandler({})).open(f"{url}/livez", timeout=WAIT_TIMEOUT) as probe:
             assert probe.status == 200
         job.press_ctrl_c()
 

@@ -23,7 +23,7 @@ class FakeCluster:
         self.replace_command(MIRROR_PROGRAM)
         self._facts = {"environment": {"PATH": str(directory), "SPEGEL_GOSSIP_STATE_DIR": str(state)}}
         self._facts["pid_file"] = str(directory / "session.pid")
-        self.set(pods=[mirror_pod(name, port=port) for name in ("n1", "n2")], nodes=[node("n1"), node("n2")])
+        self.set(pods=[mirror_pod(name) for name in ("n1", "n2")], nodes=[node("n1"), node("n2")])
 
     def set(self, **facts):
         self._facts |= facts

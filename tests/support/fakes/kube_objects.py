@@ -19,13 +19,12 @@ def node(name, *, labels=None, taints=(), is_ready=True):
     }
 
 
-def mirror_pod(node, *, namespace="spegel-gossip", release="mirror", state=RUNNING, last=None, port=21502):
+def mirror_pod(node, *, namespace="spegel-gossip", release="mirror", state=RUNNING, last=None):
     is_ready = state == RUNNING
     labels = {"app.kubernetes.io/component": "mirror", "app.kubernetes.io/instance": release}
     container = {
         "name": "mirror",
         "env": [{"name": "SPEGEL_GOSSIP_STATE_DIR"}],
-        "ports": [{"name": "status", "containerPort": port}],
     }
     name = f"{release}-{node}"
     return {
