@@ -137,7 +137,7 @@ def cover(target: Target, *, all_namespaces: bool, is_dry_run: bool, as_json: bo
         raise click.UsageError("give either --namespace or --all-namespaces")
     kubectl = target.kubectl
     namespace = None if all_namespaces else target.namespace or kubectl.default_namespace
-    mirrors = target.on_node(None)
+    mirrors = target.on_node(None).with_all_mirrors()
     needs, left_out, unread = _read_needs(kubectl, namespace, mirrors.release)
     predict = partial(_predict, kubectl, mirrors.mirrors, left_out)
     prediction = predict()

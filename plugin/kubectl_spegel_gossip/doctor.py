@@ -70,10 +70,11 @@ def doctor(
     arguments = flags if image is None else [*flags, "--", image]
     if bundle is not None:
         return _write_bundle(target, bundle, arguments, as_json=as_json)
-    if cluster:
+    is_about_one_node = image is not None or (target.node is not None and not cluster)
+    if not is_about_one_node:
         target = target.with_all_mirrors()
     _require_release(target, as_json=as_json)
-    if image is not None or (target.node and not cluster):
+    if is_about_one_node:
         return _check_node(target, arguments, as_json=as_json)
     return _check_cluster(target, flags, as_json=as_json)
 

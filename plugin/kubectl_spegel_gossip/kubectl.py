@@ -10,6 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final
+from urllib.parse import quote, urlencode, urlsplit
 
 import click
 
@@ -99,6 +100,16 @@ class Kubectl:
             return self.items(kind, *flags, namespace=namespace)
         except ForbiddenError:
             return None
+
+    def first_pods(self, selector: str, *, namespace: str | None, limit: int) -> tuple[list[Json], bool]:
+        """List the first pods that have some labels, and return whether there may be more."""
+        # Only --raw can stop after one page, but it ignores a path in the server's URL, such as Rancher's.
+        if urlsplit(self.server).path.strip("/"):
+            return self.items("pods", f"--selector={selector}", namespace=namespace), False
+        where = "" if namespace is None else f"/namespaces/{quote(namespace, safe='')}"
+        query = urlencode({"labelSelector": selector, "limit": limit})
+        page = self._parse(self._get(f"--raw=/api/v1{where}/pods?{query}"), is_list=True)
+        return list(page["items"]), bool(page["metadata"].get("continue"))
 
     def names(self, kind: str, *flags: str, namespace: str) -> list[str]:
         lines = self._get(kind, "--output=name", f"--namespace={namespace}", *flags).split()

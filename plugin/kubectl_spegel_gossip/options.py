@@ -31,7 +31,7 @@ def completer(
 
 
 def _nodes(target: Target) -> list[str]:
-    return [mirror.node for release in target.releases for mirror in release.mirrors]
+    return [mirror.node for release in target.with_all_mirrors().releases for mirror in release.mirrors]
 
 
 def _namespaces(target: Target) -> list[str]:

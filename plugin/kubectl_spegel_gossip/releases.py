@@ -3,6 +3,7 @@
 import difflib
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from itertools import pairwise
 from typing import Final
 
@@ -103,6 +104,9 @@ class Release:
     daemonset: Json | None
     """None if the user may not list DaemonSets."""
 
+    is_sample: bool = False
+    """Whether the search has stopped at its limit, so that `mirrors` may lack some pods."""
+
     def __str__(self) -> str:
         return f"{self.namespace}/{self.name}"
 
@@ -121,15 +125,19 @@ class Release:
         return name in {self.name, str(self)}
 
     def mirror_on(self, node: str) -> Mirror | None:
-        return next((mirror for mirror in self.mirrors if mirror.node == node), None)
+        return self._best_by_node.get(node)
+
+    @cached_property
+    def _best_by_node(self) -> dict[str, Mirror]:
+        return {mirror.node: mirror for mirror in reversed(self.mirrors)}
 
 
-def find_releases(kubectl: Kubectl, namespace: str | None) -> list[Release]:
+def find_releases(kubectl: Kubectl, namespace: str | None, *, limit: int = 0) -> list[Release]:
     """Return the releases in one namespace, or in all that the user can see. There is at least one."""
-    if found := search_releases(kubectl, namespace):
+    if found := search_releases(kubectl, namespace, limit=limit):
         return found
     try:
-        elsewhere = [] if namespace is None else search_releases(kubectl, None)
+        elsewhere = [] if namespace is None else search_releases(kubectl, None, limit=limit)
     except ForbiddenError:
         elsewhere = []
     if elsewhere:
@@ -144,17 +152,22 @@ def find_releases(kubectl: Kubectl, namespace: str | None) -> list[Release]:
     )
 
 
-def search_releases(kubectl: Kubectl, namespace: str | None, *pod_flags: str) -> list[Release]:
-    """Like `find_releases`, but there may be none, and each has only the pods that the flags select."""
+def search_releases(
+    kubectl: Kubectl, namespace: str | None, *pod_flags: str, limit: int = 0
+) -> list[Release]:
+    """Like `find_releases`, but there may be none, and each has only the pods that the flags select.
+
+    A `limit` replaces the flags, and ends the list of pods early. Every release is still found.
+    """
     try:
-        return _releases_in(kubectl, namespace, *pod_flags)
+        return _releases_in(kubectl, namespace, *pod_flags, limit=limit)
     except ForbiddenError:
         if namespace is not None:
             raise
     found: list[Release] = []
     for likely in dict.fromkeys([kubectl.default_namespace, *USUAL_NAMESPACES]):
         try:
-            found += _releases_in(kubectl, likely, *pod_flags)
+            found += _releases_in(kubectl, likely, *pod_flags, limit=limit)
         except ForbiddenError:
             continue
     if not found:
@@ -166,9 +179,13 @@ def search_releases(kubectl: Kubectl, namespace: str | None, *pod_flags: str) ->
     return found
 
 
-def _releases_in(kubectl: Kubectl, namespace: str | None, *pod_flags: str) -> list[Release]:
+def _releases_in(kubectl: Kubectl, namespace: str | None, *pod_flags: str, limit: int) -> list[Release]:
     for selector in SELECTORS:
-        pods = kubectl.items("pods", f"--selector={selector}", *pod_flags, namespace=namespace)
+        if limit:
+            pods, is_sample = kubectl.first_pods(selector, namespace=namespace, limit=limit)
+        else:
+            pods = kubectl.items("pods", f"--selector={selector}", *pod_flags, namespace=namespace)
+            is_sample = False
         mirrors = [Mirror(pod) for pod in pods if _runs_mirror(pod["spec"])]
         mirrors.sort(key=lambda mirror: (not mirror.is_ready, mirror.started_at is None, mirror.node))
         # A release has no pods if it selects no node, or if admission rejects them.
@@ -176,9 +193,16 @@ def _releases_in(kubectl: Kubectl, namespace: str | None, *pod_flags: str) -> li
         daemonsets = {
             _release_key(one): one for one in found if _runs_mirror(one["spec"]["template"]["spec"])
         }
+        if is_sample and not daemonsets:  # Only the other pods can show whether there is another release.
+            return _releases_in(kubectl, namespace, limit=0)
         if keys := sorted({*daemonsets, *(_release_key(mirror.pod) for mirror in mirrors)}):
             return [
-                Release(*key, [one for one in mirrors if _release_key(one.pod) == key], daemonsets.get(key))
+                Release(
+                    *key,
+                    [one for one in mirrors if _release_key(one.pod) == key],
+                    daemonsets.get(key),
+                    is_sample,
+                )
                 for key in keys
             ]
     return []

@@ -4,6 +4,7 @@ import sys
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
+from typing import Final
 
 from kubectl_spegel_gossip.kubectl import ForbiddenError, Kubectl, context_names, field_selector
 from kubectl_spegel_gossip.output import print_line
@@ -15,6 +16,10 @@ from kubectl_spegel_gossip.releases import (
     find_releases,
     search_releases,
 )
+from kubectl_spegel_gossip.session import MAX_ATTEMPTS
+
+SAMPLE_SIZE: Final = 20
+"""The pods that are listed for a command that any mirror can run. If too few are ready, all are listed."""
 
 
 @dataclass(frozen=True)
@@ -28,7 +33,7 @@ class Target:
     node: str | None = None
 
     needs_all_mirrors: bool = False
-    """Whether the command is about other nodes too, even if `node` runs it."""
+    """Whether the command is about every mirror's pod, although one mirror runs it."""
 
     def again(self) -> Target:
         """Return a target that looks up the pods anew, in the same context and release."""
@@ -43,7 +48,7 @@ class Target:
         return self._share_login(replace(self, namespace=None, node=node))
 
     def with_all_mirrors(self) -> Target:
-        return self._share_login(replace(self, needs_all_mirrors=True)) if self.node else self
+        return self if self.needs_all_mirrors else self._share_login(replace(self, needs_all_mirrors=True))
 
     def _share_login(self, target: Target) -> Target:
         vars(target)["kubectl"] = self.kubectl
@@ -59,15 +64,30 @@ class Target:
 
     @cached_property
     def releases(self) -> list[Release]:
-        """With only the pods on `node` if that is enough, because a thousand pods take seconds to list."""
-        node, name = self.node, self.release_name
-        if node and not self.needs_all_mirrors:
-            with suppress(ForbiddenError):
-                on_node = field_selector("spec.nodeName", node)
-                found = search_releases(self.kubectl, self._searched_namespace, on_node)
-                if any(one.mirror_on(node) for one in found if name is None or one.is_called(name)):
-                    return found
+        """With only a few of their pods if that is enough, because a thousand pods take seconds to list."""
+        if not self.needs_all_mirrors:
+            found = self._with_pods_on(self.node) if self.node else self._with_some_pods()
+            if found:
+                return found
         return find_releases(self.kubectl, self._searched_namespace)
+
+    def _with_pods_on(self, node: str) -> list[Release] | None:
+        with suppress(ForbiddenError):
+            on_node = field_selector("spec.nodeName", node)
+            found = search_releases(self.kubectl, self._searched_namespace, on_node)
+            if any(one.mirror_on(node) for one in found if self._may_mean(one)):
+                return found
+        return None
+
+    def _with_some_pods(self) -> list[Release] | None:
+        found = find_releases(self.kubectl, self._searched_namespace, limit=SAMPLE_SIZE)
+        for release in filter(self._may_mean, found):
+            if release.is_sample and sum(mirror.is_ready for mirror in release.mirrors) < MAX_ATTEMPTS:
+                return None
+        return found
+
+    def _may_mean(self, release: Release) -> bool:
+        return self.release_name is None or release.is_called(self.release_name)
 
     @cached_property
     def release(self) -> Release:

@@ -1,7 +1,10 @@
+import json
+
 import pytest
 
 from fakes.kube_objects import event, mirror_pod, node, workload
 from kubectl_spegel_gossip.kubectl import Kubectl
+from kubectl_spegel_gossip.target import SAMPLE_SIZE
 
 PENDING = {"waiting": {"reason": "ContainerCreating"}}
 ONE_NAMESPACE = [["pods", "spegel-gossip"], ["pods/exec", "spegel-gossip"]]
@@ -152,6 +155,21 @@ def test_completion_offers_commands_flags_nodes_and_pods(cluster, typed, offered
     assert result.stderr == ""
 
 
+@pytest.fixture
+def listed(monkeypatch):
+    """The nodes of all pods that kubectl has returned."""
+    nodes, get = set(), Kubectl._get
+
+    def record(kubectl, *arguments):
+        output = get(kubectl, *arguments)
+        if "pods" in arguments[0]:
+            nodes.update(one["spec"]["nodeName"] for one in json.loads(output)["items"])
+        return output
+
+    monkeypatch.setattr(Kubectl, "_get", record)
+    return nodes
+
+
 @pytest.mark.parametrize(
     ("command", "nodes"),
     [
@@ -162,19 +180,61 @@ def test_completion_offers_commands_flags_nodes_and_pods(cluster, typed, offered
         ("prefetch app:v1 --node n2 -l pool=gpu", {"n1", "n2"}),
     ],
 )
-def test_a_command_for_one_node_lists_only_that_nodes_mirror(cluster, plugin, monkeypatch, command, nodes):
+def test_a_command_for_one_node_lists_only_that_nodes_mirror(cluster, plugin, listed, command, nodes):
     cluster.replace_command("")
     cluster.set(nodes=[node(name, labels={"pool": "gpu"}) for name in ("n1", "n2")])
-    listed, items = set(), Kubectl.items
-
-    def record(kubectl, kind, *flags, **options):
-        found = items(kubectl, kind, *flags, **options)
-        listed.update(one["spec"]["nodeName"] for one in found if kind == "pods")
-        return found
-
-    monkeypatch.setattr(Kubectl, "items", record)
-
     assert (plugin.run(*command.split()).code, listed) == (0, nodes)
+
+
+MANY = [f"n{number:02}" for number in range(2 * SAMPLE_SIZE)]
+OTHER = mirror_pod("z", release="other")
+
+
+def daemonset_of(pod):
+    return {"metadata": pod["metadata"], "spec": {"template": pod}}
+
+
+@pytest.fixture
+def large(cluster):
+    pods = [mirror_pod(name) for name in MANY]
+    cluster.set(pods=pods, nodes=[node(name) for name in MANY], daemonsets=[daemonset_of(pods[0])])
+    return pods
+
+
+@pytest.mark.parametrize("command", ["status", "pause", "images -n spegel-gossip", "doctor app:v1"])
+def test_a_command_that_any_mirror_can_run_lists_only_a_few(large, plugin, listed, command):
+    assert (plugin.run(*command.split()).stdout, len(listed)) == ("mirror-n00", SAMPLE_SIZE)
+
+
+@pytest.mark.parametrize("command", ["doctor", "cover -n shop"])
+def test_a_command_about_all_mirrors_lists_them_all(large, plugin, listed, command):
+    plugin.run(*command.split())
+
+    assert listed == set(MANY)
+
+
+def test_completion_offers_every_node_of_a_large_cluster(cluster, large):
+    assert cluster.laptop("complete").run("status", "--node", "").stdout.split() == [*MANY, ":4"]
+
+
+def test_a_ready_mirror_is_found_behind_many_that_are_not(cluster, large, plugin):
+    cluster.set(pods=[*(mirror_pod(name, state=PENDING) for name in MANY[:-1]), large[-1]])
+
+    assert plugin.run("status").stdout == f"mirror-{MANY[-1]}"
+
+
+@pytest.mark.parametrize("rights", [None, ONE_NAMESPACE], ids=["admin", "no right to list DaemonSets"])
+def test_a_second_release_is_found_behind_a_large_one(cluster, large, plugin, rights):
+    cluster.set(pods=[*large, OTHER], daemonsets=[daemonset_of(large[0]), daemonset_of(OTHER)], rights=rights)
+
+    assert plugin.run("pause").sentence.startswith("there are 2 releases")
+    assert plugin.run("pause", "--release=other").stdout == "other-z"
+
+
+def test_a_server_with_a_path_gets_no_raw_request(cluster, large, plugin, listed):
+    cluster.set(server_path="/k8s/clusters/c-1")
+
+    assert (plugin.run("status").stdout, listed) == ("mirror-n00", set(MANY))
 
 
 @pytest.mark.parametrize("output", ["Welcome", "[]", "{}", "[" * 100_000], ids=lambda text: text[:7])

@@ -48,8 +48,20 @@ def get(cluster, flags, kind, names):
     return json.dumps({"items": found})
 
 
+def get_page(cluster, path):
+    from urllib.parse import parse_qsl
+
+    resource, _, query = path.removeprefix("/api/v1").partition("?")
+    namespace, query = resource.removesuffix("/pods").rpartition("/")[2], dict(parse_qsl(query))
+    flags = {"namespace": namespace, "selector": query["labelSelector"], "output": "json"}
+    pods, limit = json.loads(get(cluster, flags, "pods", []))["items"], int(query["limit"])
+    return json.dumps({"items": pods[:limit], "metadata": {"continue": "more" if pods[limit:] else ""}})
+
+
 def get_raw(cluster, path):
     """`kubelets` has each node's responses by path. Other nodes have the usual thresholds."""
+    if "/pods?" in path:
+        return get_page(cluster, path)
     if path.startswith("/apis/") and path.removeprefix("/apis/") not in cluster.get("apis", []):
         sys.exit("Error from server (NotFound): the server could not find the requested resource")
     node, is_proxied, rest = path.removeprefix("/api/v1/nodes/").partition("/proxy/")
@@ -123,7 +135,7 @@ def respond(cluster, arguments):
         sys.exit(f"error: cannot locate context {context}")
     if verb == "config":
         contexts = [{"name": context, "context": cluster.get("context", {})}]
-        server = {"server": f"https://{context}.test:6443"}
+        server = {"server": f"https://{context}.test:6443{cluster.get('server_path', '')}"}
         users = [{"name": "ada", "user": cluster.get("user", {})}]
         return json.dumps({"contexts": contexts, "clusters": [{"cluster": server}], "users": users})
     if "kuberc" in cluster and os.environ.get("KUBERC") != "off":
