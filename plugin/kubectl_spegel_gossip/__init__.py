@@ -1,6 +1,7 @@
 """`kubectl spegel-gossip`: finds a mirror's pod, and runs `spegel-gossip` there through `kubectl exec`.
 
 It imports nothing from `spegel_gossip`, and relies only on that program's public commands and JSON keys.
+The one exception is the route on the admin socket by which `cover` earns a grant.
 
 main        the command group, exit codes and tab completion
 commands    every command, with its flags and its help
@@ -26,12 +27,14 @@ pod_login   says what login a pod has for an image
 cover       `cover`
 workloads   the images that pods and pod templates need, and their logins
 left_out    the nodes that have no working mirror
+grant_plan  chooses the nodes that are asked about those images
 earning     has mirrors pull with those logins, at a pace that registries tolerate
 dashboard   `dashboard`
 releases    finds the releases and their pods
 kubectl     runs kubectl, and explains its failures
 login       runs the kubeconfig's credential plugin, once for a command
 session     one `kubectl exec`: the laptop's end
+admin_requests  many requests to a mirror's admin socket in one `kubectl exec`
 in_pod      one `kubectl exec`: the pod's end
 limits      which places in a pod each command may take, and for how long
 places      takes such a place, in the pod

@@ -8,6 +8,7 @@ import re
 import shlex
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from dataclasses import asdict, dataclass
 from functools import cache, partial
 from operator import attrgetter
@@ -17,6 +18,7 @@ import click
 
 from kubectl_spegel_gossip import session
 from kubectl_spegel_gossip.earning import Attempt, Earning
+from kubectl_spegel_gossip.grant_plan import GrantStep, plan_grants
 from kubectl_spegel_gossip.kubectl import ForbiddenError, Json, Kubectl
 from kubectl_spegel_gossip.left_out import LeftOut
 from kubectl_spegel_gossip.output import (
@@ -153,11 +155,8 @@ def cover(target: Target, *, all_namespaces: bool, is_dry_run: bool, as_json: bo
         for need in keyrings
         if (row := prediction.row_of(need.image)) and _may_need_grant(row) and keyrings[need].is_usable
     }
-    earning, attempts = Earning(kubectl, is_dry_run=is_dry_run), dict[Need, Attempt]()
-    for number, (need, row) in enumerate(due.items(), 1):
-        attempts[need] = _earn(earning, need, keyrings[need], row, mirrors.release)
-        result = {"earned": "earned cover", "known": "has cover"}.get(attempts[need].outcome, "no cover")
-        print_line(f"[{number}/{len(due)}] {need.namespace}: {need.image}: {result}", err=True)
+    with closing(Earning(kubectl, is_dry_run=is_dry_run)) as earning:
+        attempts = _earn_all(earning, plan_grants(due, keyrings), mirrors.release)
     if granted := [need.image for need, attempt in attempts.items() if attempt.has_grant]:
         prediction = _predict_with_grants(predict, granted)
     verdicts = [_judge(one, keyrings[one], prediction, attempts.get(one), left_out) for one in needs]
@@ -233,14 +232,20 @@ def _may_need_grant(row: Json) -> bool:
     return row["cause"] in _BY_LOGIN or row["cover"] in {"partial", "unknown"}
 
 
-def _earn(earning: Earning, need: Need, keyring: Keyring, row: Json, release: Release) -> Attempt:
-    """Earn the grant for the image that the name would mean in an outage, if possible on a pod's own node."""
-    if len(encode_logins(keyring.logins)) > MAX_LOGINS_BYTES:
+def _earn_all(earning: Earning, steps: Sequence[GrantStep], release: Release) -> dict[Need, Attempt]:
+    attempts: dict[Need, Attempt] = {}
+    for number, step in enumerate(steps, 1):
+        attempt = attempts[step.need] = _earn(earning, step, release)
+        result = {"earned": "earned cover", "known": "has cover"}.get(attempt.outcome, "no cover")
+        print_line(f"[{number}/{len(steps)}] {step.need.namespace}: {step.need.image}: {result}", err=True)
+    return attempts
+
+
+def _earn(earning: Earning, step: GrantStep, release: Release) -> Attempt:
+    if len(encode_logins(step.logins)) > MAX_LOGINS_BYTES:
         return Attempt("unavailable", detail=f"the pod has over {MAX_LOGINS_BYTES} bytes of logins for it")
-    digest = need.image.partition("@")[2] or row["moved_to"] or row["digest"]
-    nodes = dict.fromkeys([*(node for node, held in need.nodes if held == digest), *row["holders"]])
-    mirrors = [mirror for mirror in map(release.mirror_on, nodes) if mirror and mirror.is_ready]
-    return earning.earn(f"{repository_of(need.image)}@{digest}", keyring.logins, mirrors)
+    mirrors = [mirror for mirror in map(release.mirror_on, step.nodes) if mirror and mirror.is_ready]
+    return earning.earn(step.image, step.logins, mirrors)
 
 
 def _judge(

@@ -1,18 +1,19 @@
 """Has mirrors pull with pods' logins, one pull at a time, and keeps those pulls gentle on each registry."""
 
-import json
 import time
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from kubectl_spegel_gossip import session
-from kubectl_spegel_gossip.in_pod import STDERR, STDOUT
-from kubectl_spegel_gossip.kubectl import Json, Kubectl, error_line
+from kubectl_spegel_gossip.admin_requests import AdminRequests
+from kubectl_spegel_gossip.kubectl import Json, Kubectl
 from kubectl_spegel_gossip.output import PROGRAM
 from kubectl_spegel_gossip.pull_secrets import Login, encode_logins
 from kubectl_spegel_gossip.releases import Mirror
+from kubectl_spegel_gossip.session import SessionError
+
+GRANT_ROUTE: Final = "/prefetch/grant"
 
 MAX_REFUSALS: Final = 2
 """Images for which a registry may reject a login that it has accepted for none. Registries lock accounts.
@@ -99,7 +100,7 @@ class Earning:
     """With `is_dry_run`, the mirrors only look up grants, and no registry gets a request."""
 
     def __init__(self, kubectl: Kubectl, *, is_dry_run: bool) -> None:
-        self._kubectl = kubectl
+        self._requests = AdminRequests(kubectl, GRANT_ROUTE, step_of="cover")
         self._is_dry_run = is_dry_run
         self._attempts: dict[tuple[str, tuple[Login, ...]], Attempt] = {}
         self._unusable: dict[str, Attempt] = {}
@@ -152,19 +153,11 @@ class Earning:
 
     def _run(self, mirror: Mirror, image: str, logins: Sequence[Login], tries: int) -> Json | Attempt:
         """Return the mirror's report, or why this node is of no use."""
-        arguments = ["prefetch", f"--grant-tries={tries}", "--", image]
         try:
-            done = session.run(
-                self._kubectl,
-                [mirror],
-                arguments,
-                capture=(STDOUT, STDERR),
-                stdin=encode_logins(logins),
-                step_of="cover",
-            )
-        except session.SessionError as exc:
+            encoded = encode_logins(logins).decode()
+            return self._requests.post(mirror, image=image, logins=encoded, tries=str(tries))
+        except SessionError as exc:
             return Attempt("unavailable", mirror.node, exc.summary)
-        if done.code == 0:
-            return Json(json.loads(done.stdout))
-        error = error_line(done.stderr.decode(errors="replace")).removeprefix("spegel-gossip: ")
-        return Attempt("unavailable", mirror.node, f"the mirror on node {mirror.node} failed ({error})")
+
+    def close(self) -> None:
+        self._requests.close()

@@ -21,7 +21,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import IO, Any, Final
 
@@ -42,6 +42,9 @@ REPORT_TIMEOUT: Final = 2.0
 """Seconds that a killed command's last output and exit status get to leave the pod."""
 
 CONNECT_TIMEOUT: Final = 5.0
+
+RESPONSE_TIMEOUT: Final = 35.0
+"""Seconds for the mirror's response on its admin socket. The mirror's own limit is a little lower."""
 
 _HEADER: Final = struct.Struct("!II")
 
@@ -145,6 +148,28 @@ def _forward(frames: Iterator[tuple[int, bytes]], writer: FrameWriter) -> None:
             connections.add(opened, connection)
 
 
+def _post_each(request: dict[str, Any], frames: Iterator[tuple[int, bytes]], writer: FrameWriter) -> None:
+    """Post each frame to the admin socket, and send back the response or an error."""
+    import http.client  # Only this kind of session needs it, and it is a large import.
+
+    # The alarm ends the process, so that a laptop that has gone to sleep cannot keep a place.
+    signal.signal(signal.SIGALRM, signal.SIG_DFL)
+    signal.setitimer(signal.ITIMER_REAL, request["timeout"])
+    for _, body in frames:
+        signal.setitimer(signal.ITIMER_REAL, request["timeout"])
+        try:
+            with closing(http.client.HTTPConnection("spegel-gossip")) as mirror:
+                mirror.sock = _connect(_admin_socket())
+                mirror.sock.settimeout(RESPONSE_TIMEOUT)
+                mirror.request("POST", request["post"], body)
+                response = mirror.getresponse()
+                value = json.load(response)
+        except (OSError, ValueError, http.client.HTTPException) as exc:
+            writer.send_message(error=f"no response on {_admin_socket()}: {exc}")
+        else:
+            writer.send_message(**({"value": value} if response.status == http.client.OK else value))
+
+
 def _run(
     argv: list[str], request: dict[str, Any], frames: Iterator[tuple[int, bytes]], writer: FrameWriter
 ) -> None:
@@ -220,6 +245,8 @@ def main(encoded_request: bytes) -> None:
     frames, writer = read_frames(sys.stdin.buffer), FrameWriter(sys.stdout.buffer)
     if "forward" in request:
         _forward(frames, writer)
+    elif "post" in request:
+        _post_each(request, frames, writer)
     else:
         _run(sys.argv[1:], request, frames, writer)
     # A normal exit would wait for the thread that reads standard input.

@@ -64,7 +64,7 @@ _CREDENTIALS = (
 @click.option("--stdin-secret", hidden=True)
 # It sends the names of the Nodes that match its --selector in this flag, joined by commas.
 @click.option("--selected-nodes", hidden=True)
-# Its `cover` sends a pod's logins on standard input too, and in this flag how many of them may pull IMAGE.
+# The `cover` of 0.20.0 sends a pod's logins on standard input too, and here how many may pull IMAGE.
 @click.option("--grant-tries", type=click.IntRange(min=0), hidden=True)
 @admin_options
 def prefetch(

@@ -123,6 +123,7 @@ class PrefetchControl:
         )
 
     async def earn_grant(self, arguments: Mapping[str, str]) -> Earned:
+        """The plugin's `cover` posts to this route itself, so later releases must accept these arguments."""
         image, tries = Reference.parse(arguments.get("image", "")), arguments.get("tries", "")
         if image.digest is None or not (tries.isascii() and tries.isdigit()):
             raise ArgumentError("a grant needs an image with a digest, and a number of tries")

@@ -8,6 +8,7 @@ import pytest
 
 from fakes.kube_objects import mirror_pod, node, workload
 from kubectl_spegel_gossip import earning, session
+from kubectl_spegel_gossip.admin_requests import AdminRequests
 
 OLD, NEW = "sha256:" + "0" * 64, "sha256:" + "1" * 64
 
@@ -42,23 +43,22 @@ class Mirrors:
         self.broken_nodes, self.failure = set(), ""
         self.catalog = {"members": 2, "missing": {}, "unreachable": {}, "truncated": False}
 
-    def run(self, _kubectl, mirrors, arguments, *, stdin=b"", **_):
-        node = mirrors[0].node
-        if arguments[0] == "images":
-            granted = {image.partition("@")[0] for image, _ in self.grants}
-            rows = [
-                row(one["name"], "known-logins", digest=one["digest"], moved_to=one["moved_to"])
-                if one["cause"] == "no-login" and one["name"].partition(":")[0] in granted
-                else one
-                for one in self.rows
-            ]
-            answer = self.catalog | {"images": rows}
-        elif node in self.broken_nodes:
-            return session.Outcome(1, b"", b"no socket", node, 0)
-        else:
-            passwords = [one["password"] for one in json.loads(stdin)]
-            answer = self._earn(node, arguments[-1], passwords, int(arguments[1].partition("=")[2]))
-        return session.Outcome(0, json.dumps(answer).encode(), b"", node, 0)
+    def run(self, _kubectl, mirrors, _arguments, **_):
+        granted = {image.partition("@")[0] for image, _ in self.grants}
+        rows = [
+            row(one["name"], "known-logins", digest=one["digest"], moved_to=one["moved_to"])
+            if one["cause"] == "no-login" and one["name"].partition(":")[0] in granted
+            else one
+            for one in self.rows
+        ]
+        return session.Outcome(
+            0, json.dumps(self.catalog | {"images": rows}).encode(), b"", mirrors[0].node, 0
+        )
+
+    def post(self, mirror, *, image, logins, tries):
+        if mirror.node in self.broken_nodes:
+            raise session.SessionError(f"the mirror on node {mirror.node} failed (no socket)")
+        return self._earn(mirror.node, image, [one["password"] for one in json.loads(logins)], int(tries))
 
     def _earn(self, node, image, passwords, tries):
         report = {"outcome": "untried", "detail": "", "login": None, "refused": [], "rest_s": 0}
@@ -80,6 +80,7 @@ class Mirrors:
 def mirrors(cluster, monkeypatch):
     mirrors = Mirrors()
     monkeypatch.setattr(session, "run", mirrors.run)
+    monkeypatch.setattr(AdminRequests, "post", mirrors.post)
     monkeypatch.setattr(earning, "time", SimpleNamespace(sleep=mirrors.rests.append, monotonic=lambda: 0))
     cluster.set(secrets=[secret("right", "right"), secret("wrong", "wrong"), secret("other", "x", "q.io")])
     return mirrors
@@ -111,6 +112,18 @@ def test_hundreds_of_pods_cost_one_pull_for_each_image_and_login(mirrors, cover)
     assert mirrors.rests == [0, 15]
     assert (result.code, result.stdout.startswith("301 of 301 pods")) == (0, True), result.stdout
     assert "[3/3] shop: r.io/setup:v1: earned cover" in result.stderr
+
+
+def test_each_node_is_asked_in_one_go_and_only_about_the_images_that_its_pods_have_pulled(mirrors, cover):
+    nodes_of = {"a": ["n1", "n2"], "b": ["n1"], "c": ["n2"], "d": ["n1", "n2"], "e": ["n2"]}
+    mirrors.rows = [row(f"r.io/{name}:v1", holders=["n1", "n2"]) for name in nodes_of]
+
+    cover(
+        *(pod(name + on, f"r.io/{name}:v1", "right", node=on) for name in nodes_of for on in nodes_of[name])
+    )
+
+    expected = [("n1", "b"), *(("n2", name) for name in "acde")]
+    assert mirrors.pulls == [(node, f"r.io/{name}@{OLD}", "right") for node, name in expected]
 
 
 def test_a_moved_tag_earns_cover_for_the_image_that_an_outage_would_serve(mirrors, cover):
