@@ -103,7 +103,7 @@ class Kubectl:
 
     def first_pods(self, selector: str, *, namespace: str | None, limit: int) -> tuple[list[Json], bool]:
         """List the first pods that have some labels, and return whether there may be more."""
-        # Only --raw can stop after one page, but it ignores a path in the server's URL, such as Rancher's.
+        # Only --raw can stop after one page. With it, kubectl 1.32 drops a path from the server's URL.
         if urlsplit(self.server).path.strip("/"):
             return self.items("pods", f"--selector={selector}", namespace=namespace), False
         where = "" if namespace is None else f"/namespaces/{quote(namespace, safe='')}"
