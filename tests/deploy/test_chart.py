@@ -70,6 +70,13 @@ def test_the_program_accepts_the_rendered_arguments_on_every_node(
     assert config.is_behind_host_port == (config.registry_listen.host == node["ADDRESS"])
 
 
+def test_the_former_peer_port_keeps_both_entries_because_helm_3_would_remove_both(render: Render) -> None:
+    spec = named(render("--set", "service.router.port=29501"), "DaemonSet")["spec"]["template"]["spec"]
+
+    protocols = [one["protocol"] for one in spec["containers"][0]["ports"] if one["containerPort"] == 29501]
+    assert protocols == ["UDP", "TCP"]
+
+
 def test_the_registry_port_is_bound_only_to_loopback(objects: Objects) -> None:
     spec = named(objects, "DaemonSet")["spec"]["template"]["spec"]
     ports = {port["name"]: port for port in spec["containers"][0]["ports"]}

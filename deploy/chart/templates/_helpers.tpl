@@ -119,7 +119,8 @@ scopeSelector:
 {{/*
 The protocols for which the peer port is declared. Peers always use both, whatever is declared.
 Helm 3 and kubectl apply merge port lists by number, so they can neither add two entries with one number nor remove just one
-of them. 29501 therefore keeps the two entries that releases up to 0.19.0 gave it, and any other port gets one.
+of them. Removing one would remove both, and with them the SRV record of the peers. So 29501, the former default, keeps
+the two entries that live objects have for it, and any other port gets one.
 */}}
 {{- define "spegel-gossip.peerProtocols" -}}
 UDP{{ if eq (int .Values.service.router.port) 29501 }} TCP{{ end }}
