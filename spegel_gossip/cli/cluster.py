@@ -205,6 +205,7 @@ def _image_row(image: ClusterImageShape) -> tuple[object, ...]:
         f"tag moved to {short_digest(image['moved_to'])}" if is_move_news else "",
         shortfall and shortfall + holder,
         f"warm on {format_count(warm, 'node')}" if warm else "",
+        "base for builds in pods" if image["base"] else "",
     )
     return (
         image["name"].partition("@")[0],

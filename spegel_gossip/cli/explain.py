@@ -49,6 +49,8 @@ def explain(*, image: str, ask_registry: bool, as_json: bool, socket: Path) -> N
     print_line(f"{response['image']} on {response['node']}: {summarize(response)}")
     if "similar" in response:
         print_line(suggestion(response["similar"]))
+    if "pods" in response:
+        print_line(f"builds in pods: {response['pods']}")
     if "tag" in response:
         print_line()
         _print_tag(response["tag"])

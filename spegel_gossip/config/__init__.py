@@ -4,10 +4,11 @@ Each field of `NodeConfig` defines a flag of `run`, an environment variable, a T
 docs/reference/settings.md. `cli/settings.py` reads the three sources. An invalid setting raises `ConfigError`
 before anything starts.
 
-    node       `NodeConfig`, which joins the next four groups
+    node       `NodeConfig`, which joins the next five groups
     cluster    the node's identity, its listeners and discovery
     storage    the content store, kept layers, spare copies and warming
     pulls      filters, policies and hosts.toml
+    pods       the port for builds inside pods
     transfers  uploads, and TLS between nodes
     setting    how a field defines a flag
     values     the parser of each kind of value

@@ -8,6 +8,7 @@ from typing import Final
 
 from spegel_gossip.config import setting, values
 from spegel_gossip.config.cluster import ClusterSettings
+from spegel_gossip.config.pods import PodSettings
 from spegel_gossip.config.pulls import PullSettings
 from spegel_gossip.config.setting import Setting
 from spegel_gossip.config.storage import StorageSettings
@@ -20,7 +21,7 @@ from spegel_gossip.swim.address import Address
 
 
 @dataclass(frozen=True, kw_only=True)
-class NodeConfig(TransferSettings, PullSettings, StorageSettings, ClusterSettings):
+class NodeConfig(TransferSettings, PodSettings, PullSettings, StorageSettings, ClusterSettings):
     """A node's validated settings. `check_paths` checks the files that they refer to.
 
     A dataclass lists the fields of its last base first, so `--help` begins with the cluster's settings.
@@ -46,11 +47,16 @@ class NodeConfig(TransferSettings, PullSettings, StorageSettings, ClusterSetting
         self._check_transfers()
         self._check_storage()
         self._check_cluster()
+        self._check_pods(self.store)
         if self.registry_clients and not self.is_behind_host_port:
             raise ConfigError(
                 "--registry-client applies only in the pod network",
                 remedy="remove it, and limit the clients of --registry-listen with a firewall",
             )
+
+    @property
+    def listeners(self) -> dict[str, Address]:
+        return super().listeners | ({"--pod-listen": self.pod_listen} if self.pod_images else {})
 
     @property
     def mirror(self) -> Address:

@@ -136,7 +136,8 @@ class StorageSettings:
         "spare-budget",
         values.parse_size,
         "SIZE",
-        "The maximum disk space for this node's spare copies (`--min-copies`) and warm images together.",
+        "The maximum disk space for this node's spare copies (`--min-copies`), warm images and bases "
+        "(`--pod-image`) together.",
         default=None,
         default_text=f"`{DEFAULT_SPARE_BUDGET >> 30}GiB`",
     )
@@ -153,7 +154,7 @@ class StorageSettings:
         values.parse_interval,
         "DURATION",
         "How long to keep the copies stored for `--min-copies` after every node that pulled the image has "
-        "removed it.",
+        "removed it, and a base (`--pod-image`) after its last build.",
         default=7 * 86_400.0,
         default_text="`7d`",
     )

@@ -57,6 +57,16 @@ def _may_be_json(first: bytes) -> bool:
     return first[:_SNIFFED_BYTES].lstrip()[:1] in b"{"
 
 
+def describe_manifest(digest: Digest, content: bytes, *, is_local: bool) -> VerifiedManifest:
+    """Parse content that matches its digest, or raise `NotAManifestError`."""
+    try:
+        parsed = parse_manifest_untrusted(content)
+    except InvalidManifestError as exc:
+        raise NotAManifestError(digest) from exc
+    children = {child.digest: child.size for child in parsed.children}
+    return VerifiedManifest(digest, content, parsed.media_type, children, is_local, bool(parsed.manifests))
+
+
 class ManifestLru:
     """Recently served manifests. One that peers have sent for one repository is not found under another."""
 
@@ -105,14 +115,7 @@ class Manifests:
         is_local = content is not None
         if content is None:
             content = await self._fetcher.fetch_manifest(key, may_lease=may_lease)
-        try:
-            parsed = parse_manifest_untrusted(content)
-        except InvalidManifestError as exc:
-            raise NotAManifestError(digest) from exc
-        children = {child.digest: child.size for child in parsed.children}
-        manifest = VerifiedManifest(
-            digest, content, parsed.media_type, children, is_local, bool(parsed.manifests)
-        )
+        manifest = describe_manifest(digest, content, is_local=is_local)
         self._cache.put(key, manifest)
         return manifest
 

@@ -90,6 +90,8 @@ class Counts(NamedTuple):
     requests: Counter
     first_byte_seconds: Histogram
     sent_bytes: Counter
+    deliveries: Counter
+    """The caller adds the label `ending`."""
 
 
 @cache  # a label lookup costs more than an increment, and there are few combinations
@@ -98,4 +100,5 @@ def counts(kind: str, method: str, outcome: str) -> Counts:
         REQUESTS.labels(kind, method, outcome),
         FIRST_BYTE_SECONDS.labels(kind, outcome),
         SENT_BYTES.labels(kind, outcome),
+        DELIVERIES,
     )

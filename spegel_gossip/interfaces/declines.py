@@ -106,6 +106,22 @@ class DeclineReason(Enum):
     MISSING_PLATFORM = "the cluster lacks the image for this platform"
     """The mirror has served the index, so this attempt fails, and its retry uses the registry."""
 
+    # -- builds inside pods, which also get some of the reasons above: `pods/`
+    NOT_LISTED = "--pod-image does not list the repository"
+    """This also covers a request that names no registry."""
+
+    HAS_URLS = "the manifest sends its clients to other hosts"
+    """No node may store such a manifest for a pod."""
+
+    CLIENT_LIMIT = "this client has asked for too many images"
+    """The node's pull limit at the registry is for all of its pods."""
+
+    BUSY = "this node is serving too many builds"
+    """The node's own pulls need memory and probes too."""
+
+    NO_SOURCE = "neither the cluster nor the registry sends it to this node"
+    """The build's own route or login may fare better."""
+
     def words(self, detail: str = "") -> str:
         return f"{self.value} ({detail})" if detail else self.value
 

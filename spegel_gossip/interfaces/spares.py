@@ -31,6 +31,9 @@ class Image:
     is_warm: bool = False
     """Whether this is the copy that is unpacked ahead of a pull. A packed spare may exist beside it."""
 
+    is_base: bool = False
+    """Whether this is the copy for builds inside pods, which is packed and has hidden manifests."""
+
     @property
     def repository(self) -> str:
         return f"{self.name.registry}/{self.name.repository}"
@@ -51,6 +54,8 @@ class Image:
     def key(self) -> str:
         """A cluster-wide identifier, made of the image's name and manifest digests."""
         key = f"{self.name} {self.root.digest} {self.manifest.digest}"
+        if self.is_base:
+            return f"{key} base"
         return f"{key} warm" if self.is_warm else key
 
 
@@ -85,6 +90,9 @@ class ImageDates:
 
 class Priority(Enum):
     """How much a spare is worth, from low to high."""
+
+    BASE = auto()
+    """The image is stored for builds inside pods. A new base displaces older ones."""
 
     UNUSED = auto()
     """No node holds the image for its own use."""

@@ -25,6 +25,7 @@ prefetching   wiring for a prefetch with a pull secret
 resolution    wiring for image name resolution
 transfers     wiring for the swarm and the routes that serve peers
 storage       wiring for the store, `--keep-layers` and corrupt downloads
+pods          wiring for `--pod-image`
 spares        wiring for `--min-copies`
 warming       wiring for `--warm`
 cluster_view  wiring for cluster-wide reports

@@ -39,15 +39,15 @@ class Spares:
     def __init__(self, parts: Parts, copier: ImageCopier) -> None:
         self._parts, self._keeper, config = parts, copier.keeper, parts.config
         self._cluster = _Cluster(parts)
-        self._store = ContainerdSpares(
+        self.store = ContainerdSpares(
             copier,
             has_budget=config.spare_budget is not None,
             warms_images=config.warms_images,
             on_evicted=self._on_evicted,
-            on_given_up=lambda image: self._room.on_given_up(image),
+            on_given_up=lambda image: self.room.on_given_up(image),
         )
-        self._room: Room = Room(self._store)
-        self.warming = Warming(parts, self._store, self._room)
+        self.room: Room = Room(self.store)
+        self.warming = Warming(parts, self.store, self.room)
         self._replicator: Replicator | None = None
 
     def findings(self) -> Iterator[Finding]:
@@ -57,29 +57,29 @@ class Spares:
     def _on_evicted(self, image: Image) -> None:
         # Kept layers make the kubelet collect, so that is no reason for a warning or a growing back-off.
         if self._keeper.may_be_collecting():
-            self._room.refuse(image)
+            self.room.refuse(image)
         else:
-            self._room.on_evicted(image)
+            self.room.on_evicted(image)
 
     def images(self) -> list[Image]:
         """Return the local images, including spares and warm images, if this node holds such copies."""
-        held = self._store.images.values() if holds_spares(self._parts.config) else ()
+        held = self.store.images.values() if holds_spares(self._parts.config) else ()
         return [local.image for local in held]
 
     def start(self, tasks: Supervisor) -> None:
         config = self._parts.config
         self.warming.start(tasks)
-        if config.min_copies == 1 or not config.warms_images:
+        if not all(_kept_kinds(config).values()):
             tasks.start_soon("spare-cleanup", _remove_leftovers, self._keeper.store, config)
         if holds_spares(config):
-            self._keeper.manage(self._store)
+            self._keeper.manage(self.store)
         if config.min_copies > 1:
             self._start_replication(tasks)
 
     def _start_replication(self, tasks: Supervisor) -> None:
         parts, config, cluster = self._parts, self._parts.config, self._cluster
         receiver = SpareReceiver(
-            room=self._room,
+            room=self.room,
             is_used=cluster.is_used,
             copies_wanted=config.copies_wanted,
             retry_interval=config.spare_delay,
@@ -87,9 +87,9 @@ class Spares:
         )
         replicator = Replicator(
             node=config.node_name,
-            store=self._store,
+            store=self.store,
             census=cluster.census,
-            room=self._room,
+            room=self.room,
             receiver=receiver,
             copies_wanted=config.copies_wanted,
             delay=config.spare_delay,
@@ -150,9 +150,17 @@ class _Cluster:
         await self._parts.catalog.copy_confirmation(image.name, image.root.digest)
 
 
+def _kept_kinds(config: NodeConfig) -> dict[CopyKind, bool]:
+    return {
+        CopyKind.PACKED: config.min_copies > 1,
+        CopyKind.WARM: config.warms_images,
+        CopyKind.BASE: bool(config.pod_images),
+    }
+
+
 async def _remove_leftovers(store: ContainerdStore, config: NodeConfig) -> None:
     """Delete the kinds of spares that only an earlier run was set to keep, once containerd is reachable."""
-    is_kept = {CopyKind.PACKED: config.min_copies > 1, CopyKind.WARM: config.warms_images}
+    is_kept = _kept_kinds(config)
     remove = partial(delete_copies, kinds=frozenset(kind for kind in is_kept if not is_kept[kind]))
     while True:
         reconnected = store.link.connected

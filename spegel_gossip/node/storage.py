@@ -61,7 +61,7 @@ def _watch_configuration(config: NodeConfig, store: ContainerdStore) -> Configur
 
 
 def holds_spares(config: NodeConfig) -> bool:
-    return config.min_copies > 1 or config.warms_images
+    return config.min_copies > 1 or config.warms_images or bool(config.pod_images)
 
 
 def make_pull_space(

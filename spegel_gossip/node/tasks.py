@@ -60,6 +60,7 @@ TASKS: Final = {
     "gossip": Task("tracks the members and the cluster's clock", is_essential=True),
     # Without these, requests would wait for a response that never comes.
     "registry": Task("serves containerd", is_essential=True),
+    "pod-port": Task("serves builds inside pods", is_essential=True),
     "swarm": Task("schedules downloads", is_essential=True),
     "datagrams": Task("receives UDP messages", is_essential=True),
     "peer-server": Task("serves other nodes", is_essential=True),
@@ -96,6 +97,8 @@ TASKS: Final = {
     "warm-announcer": Task("announces new images for warming"),
     "node-labels": Task("reads the Node's labels for warming"),
     "warmer": Task("warms images"),
+    "pod-downloads": Task("downloads and stores images for builds inside pods"),
+    "base-expiry": Task("deletes the images that builds no longer use"),
     "prefetch-jobs": Task("pulls images for `prefetch`"),
     "prefetched-images": Task("removes the names and copies that a private prefetch leaves"),
     "prefetch-campaigns": Task("coordinates `prefetch`"),

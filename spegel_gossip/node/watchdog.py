@@ -7,6 +7,7 @@ import signal
 import socket
 import subprocess
 import sys
+from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Final, NoReturn
@@ -29,8 +30,8 @@ DUMP_SIGNAL: Final = signal.SIGUSR1
 EXIT_SIGNAL: Final = signal.SIGUSR2
 
 
-async def run_watchdog(server: HttpServer, log_format: LogFormat) -> NoReturn:
-    """Keep a watchdog over `server` until cancelled.
+async def run_watchdog(servers: Sequence[HttpServer], log_format: LogFormat) -> NoReturn:
+    """Keep a watchdog over `servers` until cancelled.
 
     Raises:
         OSError: the watchdog cannot start, or has died.
@@ -47,7 +48,8 @@ async def run_watchdog(server: HttpServer, log_format: LogFormat) -> NoReturn:
         process = stack.enter_context(await run_in_thread(_spawn, far_end, reader, log_format))
         stack.callback(process.kill)
         far_end.close()
-        stack.enter_context(server.sharing_sockets(partial(_share, channel)))
+        for server in servers:
+            stack.enter_context(server.sharing_sockets(partial(_share, channel)))
         while True:
             with suppress(BlockingIOError):
                 channel.send(b".")

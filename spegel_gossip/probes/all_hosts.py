@@ -41,11 +41,16 @@ class RegistryProber:
     async def known_endpoints_of(self, registry: str) -> Sequence[RegistryEndpoint] | None:
         """Return None if the registry's hosts.toml is unreadable, and so may list any host."""
         try:
-            return (await self._view(registry)).endpoints
+            return (await self.view(registry)).endpoints
         except OSError, ValueError:
             return None
 
-    async def _view(self, registry: str) -> RuntimeView:
+    async def view(self, registry: str) -> RuntimeView:
+        """Return how containerd reaches a registry.
+
+        Raises:
+            OSError, ValueError: the registry's hosts.toml is unreadable.
+        """
         return await run_in_thread(self._view_of, registry, abandon_on_cancel=True)
 
     async def probe(
@@ -63,7 +68,7 @@ class RegistryProber:
         may not be at fault.
         """
         try:
-            view = await self._view(name.registry)
+            view = await self.view(name.registry)
         except (OSError, ValueError) as exc:
             return ProbeResult(ProbeOutcome.INCONCLUSIVE, f"cannot determine the registry's address: {exc}")
         endpoints = [endpoint for endpoint in view.endpoints if endpoint.can_resolve_tags or name.digest]

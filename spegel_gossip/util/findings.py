@@ -95,6 +95,9 @@ class Check(StrEnum):
     WARM = "warm", CheckGroup.IMAGES
     """Checks that the images for `--warm` and `--warm-updates` can be downloaded and unpacked."""
 
+    POD_PORT = "pod-port", CheckGroup.IMAGES
+    """Checks that builds inside pods get the images of `--pod-image` from this node."""
+
     STATE_DIR = "state-dir", CheckGroup.NODES
     """Checks that the state directory is writable and has free space."""
 

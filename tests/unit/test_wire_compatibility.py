@@ -3,6 +3,9 @@
 import pytest
 
 from spegel_gossip.interfaces.pulling import PullProblem
+from spegel_gossip.pods.claims import CLAIMS_PATH
+from spegel_gossip.pods.feeds import ARRIVING_BLOBS_PATH
+from spegel_gossip.pods.manifests import ARRIVING_MANIFESTS_PATH
 from spegel_gossip.replication.prefetch.messages import PullState
 from spegel_gossip.routing.directory.messages import (
     LookupPurpose,
@@ -39,6 +42,14 @@ from spegel_gossip.transfer import requests
 )
 def test_enum_members_keep_their_numbers(enum, released):
     assert {name: enum[name].value for name in released} == released
+
+
+def test_the_paths_for_bases_keep_their_names():
+    assert (CLAIMS_PATH, ARRIVING_MANIFESTS_PATH, ARRIVING_BLOBS_PATH) == (
+        "/bases/claims",
+        "/bases/manifests/",
+        "/bases/blobs/",
+    )
 
 
 def test_blob_transfer_headers_keep_their_names():

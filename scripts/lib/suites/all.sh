@@ -21,7 +21,8 @@ define_step seeds "$suite seeds"
 define_step newest-packages "$suite newest-packages"
 define_step newest-containerd "$suite newest-containerd"
 define_parts e2e 3 "$make splitting-containerd" "$make docker" "$make skopeo" "$make registries" "$make spegel" \
-    "$make nerdctl 2.4.5" "PATH=\"\$PWD/.tools/docker:\$PATH\" $suite e2e others -m '' --ignore=$neighbours"
+    "$make buildkit" "$make nerdctl 2.4.5" \
+    "PATH=\"\$PWD/.tools/docker:\$PATH\" $suite e2e others -m '' --ignore=$neighbours"
 define_step herds "$suite e2e herds -m ''"
 define_version_steps differs_by_version
 define_step clients "$make containerd 2.4.4" "$make docker" "$make nerdctl 2.2.2" "$make nerdctl 2.4.5" \

@@ -780,6 +780,9 @@ class ExplainShape(TypedDict):
     warm: NotRequired[str]
     """`ready` if this node has unpacked the image in advance, and `used` once a pull has used that copy."""
 
+    pods: NotRequired[str]
+    """Whether a build inside a pod would get the image from this node. Present only with `--pod-image`."""
+
     not_warmed: NotRequired[str]
     """The setting that excludes the image from being unpacked in advance.
 

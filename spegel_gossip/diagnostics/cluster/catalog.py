@@ -66,12 +66,14 @@ class _Copies:
     holders: list[str] = field(default_factory=list)
     last_holder: str = ""
     warm: int = 0
+    is_base: bool = False
 
     def add(self, image: ReportedImage, node: str, zone: str) -> None:
         self.names.setdefault(image.tag, _Name()).add(image)
         self.size = max(self.size, image.size)
         if len(image.other_platforms) > len(self.other_platforms):
             self.other_platforms = tuple(map(sys.intern, image.other_platforms))
+        self.is_base |= image.is_base
         if image.is_warm:
             self.warm += 1
         if not image.is_complete or node == self.last_holder:
@@ -190,6 +192,7 @@ class ClusterCatalog:
                     "holders": copies.holders,
                     "risk": shortfall if gap.state.is_covered else reason,
                     "warm": copies.warm,
+                    "base": copies.is_base,
                     # An image that was preloaded on every node needs no sharing.
                     "needs_policy": gap is CoverGap.IMPORT and copies.count < len(self._nodes),
                     "cover": gap.state.value,

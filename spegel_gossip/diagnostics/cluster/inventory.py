@@ -130,6 +130,7 @@ class ImageInventory:
         if any(digest not in known for digest in unread):
             return None
         warm = {(image.name, image.root.digest) for image in self.spares() if image.is_warm}
+        bases = {(image.name, image.root.digest) for image in self.spares() if image.is_base}
         held = [
             HeldImage(name, digest, known[digest].manifests, is_copy=self._targets.get(name) != digest)
             for name, digest in listed
@@ -139,7 +140,12 @@ class ImageInventory:
         idle = await self._idle_manifests() if with_use else ()
         return [
             self._report(
-                image, known[image.digest], forecast, idle, is_warm=(image.name, image.digest) in warm
+                image,
+                known[image.digest],
+                forecast,
+                idle,
+                is_warm=(image.name, image.digest) in warm,
+                is_base=(image.name, image.digest) in bases,
             )
             for image, forecast in zip(held, forecasts, strict=True)
         ]
@@ -157,6 +163,7 @@ class ImageInventory:
         idle: Container[Digest],
         *,
         is_warm: bool,
+        is_base: bool,
     ) -> ReportedImage:
         name, digest, gap = image.name, image.digest, forecast.gap
         if gap is CoverGap.NO_LOGIN and any(map(self._is_sandbox, contents.manifests)):
@@ -180,6 +187,7 @@ class ImageInventory:
             needs_key=forecast.needs_key,
             is_in_use=not any(manifest in idle for manifest in contents.manifests),
             other_platforms=contents.other_platforms,
+            is_base=is_base,
         )
 
     def _listed(self) -> list[tuple[Reference, Digest]]:

@@ -186,6 +186,9 @@ class ReportedImage(WireStruct, frozen=True):
     other_platforms: tuple[str, ...] = ()
     """The platforms that the image has besides `platforms`."""
 
+    is_base: bool = False
+    """Whether the node stores the image for builds inside pods."""
+
     @property
     def name(self) -> str:
         return f"{self.repository}:{self.tag}" if self.tag else f"{self.repository}@{self.digest}"

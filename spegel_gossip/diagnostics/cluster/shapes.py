@@ -148,6 +148,9 @@ class ClusterImageShape(TypedDict):
     warm: int
     """The number of nodes that have unpacked the image ahead of a pull."""
 
+    base: bool
+    """Whether a node stores the image for builds inside pods."""
+
     needs_policy: bool
     """Whether the image is an import that some node lacks, and that its resolve policy does not share."""
 

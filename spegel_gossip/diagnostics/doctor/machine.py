@@ -58,8 +58,7 @@ def state_dir(path: Path) -> Finding:
 
 def unreserved_ports(config: NodeConfig) -> Iterator[Finding]:
     """Warn if an outgoing connection can take one of the mirror's ports while the mirror is not running."""
-    listeners = config.registry_listen, config.peer_listen, config.status_listen
-    if ports := ephemeral_among(address.port for address in listeners):
+    if ports := ephemeral_among(address.port for address in config.listeners.values()):
         yield Check.SETTINGS.warn(
             f"ip_local_port_range includes {format_names([*map(str, ports)])}, so an outgoing connection can "
             "take a port of the mirror and keep it from starting",
@@ -68,11 +67,7 @@ def unreserved_ports(config: NodeConfig) -> Iterator[Finding]:
 
 
 def _ports(config: NodeConfig) -> Finding:
-    for flag, address in (
-        ("--registry-listen", config.registry_listen),
-        ("--peer-listen", config.peer_listen),
-        ("--status-listen", config.status_listen),
-    ):
+    for flag, address in config.listeners.items():
         error = bind_error(address, is_for_peers=flag == "--peer-listen")
         if error is None:
             continue

@@ -136,7 +136,7 @@ class Replicator:
         listing = list(self.store.images.values())
         if is_same_listing(self._listing, listing):
             return
-        images = {key: local for key, local in self.store.images.items() if not local.image.is_warm}
+        images = {one.image.key: one for one in listing if not (one.image.is_warm or one.image.is_base)}
         for key in self._tracked.keys() - images.keys():
             del self._tracked[key]
         for key, local in images.items():

@@ -84,6 +84,8 @@ class Room:
 
     def on_evicted(self, image: Image) -> None:
         """Handle another program's removal of an image, which the store must still list."""
+        if image.is_base:  # The next build stores it again.
+            return
         digest = image.manifest.digest
         _, count = self._removals.get(digest, (image, 0))
         is_used = any(
@@ -115,7 +117,8 @@ class Room:
 
     def on_given_up(self, image: Image) -> None:
         """Handle the store's deletion of a spare for lack of space."""
-        self.refuse(image)
+        if not image.is_base:
+            self.refuse(image)
         _report_drop(image, "disk_space")
 
 

@@ -52,7 +52,7 @@ async def main(port, exit_timeout):
     watchdog_process.__file__ = str(Path(__file__).with_name("gated_watchdog.py"))
     server = WatchedServer(reserve("", Address("127.0.0.1", int(port))), get_stuck)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(watchdog.run_watchdog, server, LogFormat.JSON)
+        nursery.start_soon(watchdog.run_watchdog, [server], LogFormat.JSON)
         await server.is_watched.wait()
         await server.run()
 

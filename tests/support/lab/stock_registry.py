@@ -82,6 +82,7 @@ class StockRegistry(Registry):
     def _settings(self) -> str:
         return super()._settings() + (
             f"  tls: {{certificate: {self._files.certificate}, key: {self._files.key}}}\n"
+            "validation: {manifests: {urls: {allow: ['^http']}}}\n"
             "middleware:\n"
             f"  storage: [{{name: redirect, options: {{baseurl: 'https://{BLOB_HOST}:{BLOB_PORT}'}}}}]\n"
         )

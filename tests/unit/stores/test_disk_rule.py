@@ -354,3 +354,12 @@ def test_of_three_nodes_under_pressure_one_keeps_each_layer():
         )
 
     assert not lost("a") & lost("b") & lost("c")
+
+
+def test_bases_leave_before_all_else_and_displace_only_each_other():
+    base, spare = copy("base", Rank.STORED_BASE), copy("spare", Rank.UNUSED_SPARE)
+    full = node(free=FLOOR, layers=LAYERS, copies=[spare, base])
+
+    assert list(choose_deletions(full, pull=LAYER_BYTES).causes) == [base]
+    assert not choose_deletions(full, added=[copy("new", Rank.NEW_BASE)]).exceeded
+    assert choose_deletions(full, added=[copy("large", Rank.NEW_BASE, size=2 * LAYER_BYTES)]).exceeded

@@ -26,18 +26,18 @@ class CopyDeleter:
     def __init__(self, keeper: DiskKeeper) -> None:
         self._keeper, self._link = keeper, keeper.store.link
         self._deleting = trio.Lock()
-        self._stale_leases = {kind.containerd_lease for kind in CopyKind}
+        self._stale_leases = {lease for kind in CopyKind for lease in kind.containerd_leases}
         """The leases of unfinished copies that a crash, or an outage of containerd, may have left."""
 
     @asynccontextmanager
-    async def protecting(self, kind: CopyKind) -> AsyncIterator[None]:
-        """Hold the kind's containerd lease in the block. Blobs without a record are deleted afterwards."""
+    async def protecting(self, lease: str) -> AsyncIterator[None]:
+        """Hold one of a `CopyKind`'s containerd leases. Blobs without a record are deleted afterwards."""
         await self.delete_stale_leases()
         try:
-            await self._link.call(lambda service: service.create_lease(kind.containerd_lease))
+            await self._link.call(lambda service: service.create_lease(lease))
             yield
         finally:
-            self._stale_leases.add(kind.containerd_lease)
+            self._stale_leases.add(lease)
             with trio.move_on_after(CLEANUP_TIMEOUT, shield=True), suppress(ContentStoreUnavailableError):
                 await self.delete_stale_leases()
 
@@ -72,5 +72,6 @@ def delete_copies(service: ContainerdService, kinds: frozenset[CopyKind] = froze
     for name in names:
         service.delete_image(name)
     for kind in kinds:
-        service.delete_lease(kind.containerd_lease)
+        for lease in kind.containerd_leases:
+            service.delete_lease(lease)
     return len(names)

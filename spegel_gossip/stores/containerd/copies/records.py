@@ -19,6 +19,9 @@ from spegel_gossip.stores.inventory import HiddenManifest, ImageRecord
 SPARE_PREFIX: Final = "spare.invalid/"
 SPARE_LABEL: Final = "spegel-gossip/spare-of"
 
+MAX_NEW_BASES: Final = 8
+"""Bases that a node stores at once. At the limit, a build gets its base without the node's storing it."""
+
 
 class CopyKind(Enum):
     """The purpose of a copy.
@@ -26,12 +29,14 @@ class CopyKind(Enum):
     `prefix` begins the last part of a record's name. The prefix is short, because names have a length limit.
 
     `containerd_lease` protects an unfinished copy from garbage collection. Every copy of a kind uses the same
-    name, so that the mirror can find and delete a lease that a crash has left.
+    name, so that the mirror can find and delete a lease that a crash has left. Several bases are stored at
+    once, so their leases are numbered.
     """
 
     PACKED = "", "spegel-gossip-spare"
     WARM = "warm-", "spegel-gossip-warm"
     PREFETCHED = "pre-", "spegel-gossip-prefetch"
+    BASE = "base-", "spegel-gossip-base"
 
     def __init__(self, prefix: str, containerd_lease: str) -> None:
         self.prefix, self.containerd_lease = prefix, containerd_lease
@@ -46,7 +51,18 @@ class CopyKind(Enum):
 
     @property
     def is_unpacked(self) -> bool:
+        return self in {CopyKind.WARM, CopyKind.PREFETCHED}
+
+    @property
+    def is_hidden(self) -> bool:
+        """Whether containerd sees only a placeholder, so that a pod still has to pull the image."""
         return self is not CopyKind.PACKED
+
+    @property
+    def containerd_leases(self) -> list[str]:
+        if self is CopyKind.BASE:
+            return [f"{self.containerd_lease}-{number}" for number in range(MAX_NEW_BASES)]
+        return [self.containerd_lease]
 
     def record_name(self, image: Image, separator: str = "/") -> str:
         """Return the containerd image name under which a copy of `image` is stored.

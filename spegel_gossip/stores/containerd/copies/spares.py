@@ -1,6 +1,7 @@
-"""Lists containerd's images, and accounts for the spares among them: packed ones, and warm images."""
+"""Lists containerd's images, and accounts for the spares among them: packed ones, warm images and bases."""
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import partial
@@ -42,15 +43,22 @@ lazy from spegel_gossip.stores.containerd.copies.unpack import Layer
 SPARE_BYTES = Gauge("spegel_gossip_spare_bytes", "Disk space of this node's spare copies and warm images.")
 
 _RANKS: Final = {
+    Priority.BASE: Rank.STORED_BASE,
     Priority.UNUSED: Rank.UNUSED_SPARE,
     Priority.WARM: Rank.WARM_IMAGE,
     Priority.USED: Rank.USED_SPARE,
 }
+_RANKS_WHEN_ADDED: Final = _RANKS | {Priority.BASE: Rank.NEW_BASE}
 
 
 @dataclass(slots=True)
-class _Unfinished:
+class UnfinishedCopy:
     image: Image
+    """The caller replaces it if the copy is recorded under another name."""
+
+    written: Callable[[Descriptor], int]
+    """Returns how many of a blob's bytes are stored."""
+
     must_end: bool = False
     ended: trio.Event = field(default_factory=trio.Event)
 
@@ -83,7 +91,7 @@ class ContainerdSpares:
         self._on_evicted, self._on_given_up = on_evicted, on_given_up
         self._has_budget = has_budget
         self._ranks: dict[str, tuple[Priority, float]] = {}
-        self._unfinished: dict[str, _Unfinished] = {}
+        self._unfinished: dict[str, UnfinishedCopy] = {}
         self._manifests: dict[Digest, Manifest] = {}
         self._refreshing = trio.Lock()
         self._listed_revision: int | None = None
@@ -103,7 +111,7 @@ class ContainerdSpares:
         return self._unpacker is not None and self._unpacker.is_waiting_for_pull
 
     def fits(self, images: Sequence[Image], priority: Priority) -> bool:
-        state, added = self._keeper.state(), self._sized((image, _RANKS[priority], 0) for image in images)
+        state, added = self._keeper.state(), self._sized_as_added(images, priority)
         return has_inodes(state) and not choose_deletions(state, added=added).exceeded
 
     def rank(self, image: Image, priority: Priority, *, dispensability: float = 0) -> None:
@@ -119,12 +127,34 @@ class ContainerdSpares:
         return self._sizes
 
     def _size_copies(self) -> list[StoredCopy]:
-        ranked = [(one.image, Rank.UNFINISHED_COPY, 0.0) for one in self._unfinished.values()]
+        ranked = [
+            (one.image, Rank.NEW_BASE if one.image.is_base else Rank.UNFINISHED_COPY, 0.0)
+            for one in self._unfinished.values()
+        ]
         for image in (local.image for local in self.images.values() if local.is_spare):
             default = Priority.WARM if image.is_warm else Priority.USED
+            if image.is_base:
+                default = Priority.BASE
             priority, dispensability = self._ranks.get(image.key, (default, 0))
             ranked.append((image, _RANKS[priority], dispensability))
-        return self._sized(ranked) if ranked else []
+        return [self._so_far(copy) for copy in self._sized(ranked)] if ranked else []
+
+    def _so_far(self, copy: StoredCopy) -> StoredCopy:
+        """Reduce an unfinished copy's sizes to what it has stored."""
+        unfinished = self._unfinished.get(copy.key)
+        if unfinished is None or copy.rank not in {Rank.NEW_BASE, Rank.UNFINISHED_COPY}:
+            return copy
+        blobs = (one for one in unfinished.image.blobs if one.digest in copy.blobs)
+        stored = self._store.blobs()
+        return replace(
+            copy,
+            blobs={one.digest: unfinished.written(one) for one in blobs},
+            snapshots={key: size if key in stored else 0 for key, size in copy.snapshots.items()},
+            inodes={},
+        )
+
+    def _sized_as_added(self, images: Iterable[Image], priority: Priority) -> list[StoredCopy]:
+        return self._sized((image, _RANKS_WHEN_ADDED[priority], 0) for image in images)
 
     def snapshot_directory(self) -> Path | None:
         return None if self._snapshotter is None else self._snapshotter.directory
@@ -204,18 +234,31 @@ class ContainerdSpares:
         return replace(image, parts=parse_manifest_untrusted(content, image.manifest.media_type).children)
 
     async def add(self, image: Image, priority: Priority, confirm: Confirm | None = None) -> Image:
-        await self._keeper.make_room(added=self._sized([(image, _RANKS[priority], 0)]))
-        key, unfinished = image.key, _Unfinished(image)
-        self._unfinished[key] = unfinished
-        self._keeper.note_change()
-        try:
-            image = await self._copier.copy(
+        await self.make_room([image], priority)
+        unfinished = UnfinishedCopy(image, lambda blob: self._copier.progress([blob]))
+        async with self.adding(unfinished, priority):
+            unfinished.image = await self._copier.copy(
                 image,
                 _kind_of(image),
                 plan=self._plan if image.is_warm else None,
-                check=partial(self._check_room, unfinished),
+                check=partial(self.check_room, unfinished),
                 confirm=confirm,
             )
+        return unfinished.image
+
+    async def make_room(self, images: Sequence[Image], priority: Priority) -> None:
+        """Delete the content whose place these images take. Ask `fits` first."""
+        await self._keeper.make_room(added=self._sized_as_added(images, priority))
+
+    @asynccontextmanager
+    async def adding(self, unfinished: UnfinishedCopy, priority: Priority) -> AsyncIterator[None]:
+        """Account for a copy while the block stores it. The block must call `check_room` throughout."""
+        key = unfinished.image.key
+        self._unfinished[key] = unfinished
+        self._keeper.note_change()
+        try:
+            yield
+            image = unfinished.image
             async with self._refreshing:
                 # Listed before the refresh, so that even an immediate eviction is noticed.
                 self.images = {image.key: self._local(image, is_spare=True, is_used=False)} | self.images
@@ -225,7 +268,6 @@ class ContainerdSpares:
             del self._unfinished[key]
             unfinished.ended.set()
         await self.refresh()
-        return image
 
     async def remove(self, image: Image) -> None:
         unpacked = [image.manifest.digest] if image.is_warm else []
@@ -248,7 +290,8 @@ class ContainerdSpares:
             raise ContentStoreError(self.obstacle.summary)
         return self._unpacker.plan(manifest, config.diff_ids)
 
-    def _check_room(self, unfinished: _Unfinished) -> None:
+    def check_room(self, unfinished: UnfinishedCopy) -> None:
+        """Raise `CopySpaceError` if a copy must end."""
         # The superseded warm images, which go as soon as this one is ready, need no reserve of inodes.
         state = self._keeper.measure()
         disk = state.snapshots if unfinished.image.is_warm else None
@@ -265,7 +308,7 @@ class ContainerdSpares:
             self._unpacked[image.key] = {layer.digest: usage for layer, usage in usages if usage}
 
     def _sized(self, ranked: Iterable[tuple[Image, Rank, float]]) -> list[StoredCopy]:
-        """Return each image's disk usage once stored. For an unfinished copy, return its usage so far."""
+        """Return each image's disk usage once stored."""
         own = {blob.digest for one in self.images.values() if one.is_used for blob in one.image.parts}
         kept = {one.digest for one in self._keeper.labels.kept}
         may_discard = self._keeper.labels.may_discard()
@@ -279,13 +322,6 @@ class ContainerdSpares:
             snapshots = {one.digest: unpacked_size(one) for one in layers}
             snapshots |= {digest: usages[digest].size for digest in snapshots if digest in usages}
             inodes = {digest: usages[digest].inodes if digest in usages else 0 for digest in snapshots}
-            if rank is Rank.UNFINISHED_COPY:
-                blobs = {
-                    one.digest: self._copier.progress([one]) for one in image.blobs if one.digest in blobs
-                }
-                stored = self._store.blobs()
-                snapshots = {key: size if key in stored else 0 for key, size in snapshots.items()}
-                inodes = {}
             copies.append(
                 StoredCopy(
                     key=image.key,
@@ -317,8 +353,9 @@ class ContainerdSpares:
 
     async def _spare(self, record: ImageRecord) -> Image | None:
         """Return the image of a spare's record. A record with a tag, as 0.3.0 made them, is renamed."""
+        kind = CopyKind.of(record.name)
         for packed in await self._platforms(record):
-            image = replace(packed, is_warm=CopyKind.of(record.name) is CopyKind.WARM)
+            image = replace(packed, is_warm=kind is CopyKind.WARM, is_base=kind is CopyKind.BASE)
             if record.name == CopyKind.PACKED.record_name(image, ":"):
                 await self._copier.create_record(image, CopyKind.PACKED)
                 await self._deleter.delete_record(record.name)
@@ -375,6 +412,8 @@ def _without_aliases(records: list[ImageRecord]) -> list[ImageRecord]:
 
 
 def _kind_of(image: Image) -> CopyKind:
+    if image.is_base:
+        return CopyKind.BASE
     return CopyKind.WARM if image.is_warm else CopyKind.PACKED
 
 

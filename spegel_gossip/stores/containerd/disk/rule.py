@@ -32,6 +32,10 @@ IMPORT_FLOOR: Final = FreeSpaceFloor(percent=16.5)
 class Rank(IntEnum):
     """The order of deletion. A new copy displaces only lower ranks, so copies never take turns."""
 
+    STORED_BASE = auto()
+    NEW_BASE = auto()
+    """A build is reading this base, so it does displace the stored bases."""
+
     UNUSED_LAYER = auto()
     UNFINISHED_COPY = auto()
     UNUSED_SPARE = auto()

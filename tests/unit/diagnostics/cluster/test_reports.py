@@ -95,6 +95,7 @@ def wire_forms(*extra):
                 False,
                 True,
                 [],
+                False,
                 *extra,
             ]
         ]
