@@ -275,3 +275,52 @@ def test_bases_go_with_the_mirror_or_its_setting(pod, lab, ending):
     wait_until(
         lambda: not bases(a) and image.digests.isdisjoint(a.containerd.digests()), what="the base to go"
     )
+
+
+@pytest.mark.matrix
+def test_a_hung_holder_fails_no_build(pod, lab):
+    a, b = lab.nodes
+    pod.start_mirrors()
+    name = pod.push(image := base_image())
+    pod.skopeo(b, name)
+    a.wait_holders(image.root.digest, b.name)
+
+    b.process.signal(signal.SIGSTOP)
+
+    assert pod.skopeo(a, name) == image.blobs[0].digest
+    assert not pod.own_requests()
+
+
+@pytest.mark.matrix
+def test_a_holder_with_a_corrupt_layer_is_not_used_again(pod, lab):
+    a, b = lab.nodes
+    pod.start_mirrors()
+    name = pod.push(image := base_image(MB))
+    pod.skopeo(b, name)
+    a.wait_holders(image.root.digest, b.name)
+    layer = image.blobs[1]
+    b.containerd.blob_path(layer.digest).write_bytes(bytes(layer.size))
+
+    assert pod.get(a, name)[0] == 200
+    assert pod.get(a, name, layer) == (200, bytes(layer.size))
+
+    assert pod.skopeo(a, name) == image.blobs[0].digest
+
+
+@pytest.mark.matrix
+def test_a_node_with_a_cache_serves_bases_from_the_registry_itself(pod, lab):
+    a = lab.nodes[0]
+    (folder := a.hosts / "docker.io").mkdir()
+    cache = f'[host."{lab.registry.url}"]\ncapabilities = ["pull", "resolve"]\n'
+    (folder / "hosts.toml").write_text(f'server = "https://registry-1.docker.io"\n{cache}')
+    pod.start_mirrors(nodes=[a])
+    name = pod.push(image := base_image())
+
+    pod.skopeo(a, name)
+
+    wait_stored(a, image)
+    assert not pod.own_requests()
+    lab.registry.stop()
+    assert pod.skopeo(a, name) == image.blobs[0].digest
+    a.kill()
+    shutil.rmtree(folder)
