@@ -70,7 +70,10 @@ async def test_a_filtered_tag_is_not_reported_under_its_digest_either():
 async def test_a_spare_of_another_version_of_a_tag_is_reported_too():
     older = images.image(5)
     versions = [named(":latest"), named(":latest", older)]
-    spares = [SimpleNamespace(name=one.name, root=one, is_warm=one is versions[1]) for one in versions]
+    spares = [
+        SimpleNamespace(name=one.name, root=one, is_warm=one is versions[1], is_base=False)
+        for one in versions
+    ]
     inventory = ImageInventory(store_of(IMAGE, older), ContentFilter(), lambda: spares)
     await inventory.on_content(versions[0])
 
@@ -84,7 +87,7 @@ async def test_only_a_copy_is_taken_for_an_image_that_was_not_pulled():
     async def forecast(held):
         asked.extend((image.name.tag, image.is_copy) for image in held)
 
-    copies = [SimpleNamespace(name=spare.name, root=spare, is_warm=True)]
+    copies = [SimpleNamespace(name=spare.name, root=spare, is_warm=True, is_base=False)]
     inventory = ImageInventory(store_of(IMAGE), ContentFilter(), lambda: copies, forecast=forecast)
     await inventory.on_content(named(":v1"))
     await inventory.images()
