@@ -24,7 +24,7 @@ def example(cluster):
     page = "docs/tasks/network.md"
     policy = code_block(page, "registryEgress", language="yaml")
     policy = policy.replace("192.0.2.0/24", str(ip_network(cluster.registry.namespace.address)))
-    return yaml.safe_load(policy + code_block(page, "node-ca", language="yaml"))
+    return yaml.safe_load(policy + code_block("docs/installation.md", "node-ca", language="yaml"))
 
 
 @pytest.fixture(scope="class", params=[(), (DENY_ALL,)], ids=["alone", "beside deny-all"])
