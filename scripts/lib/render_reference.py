@@ -48,6 +48,7 @@ PORTS = {
     "router": ("UDP and TCP", "the node's", "gossip and transfers between nodes"),
     "metrics": ("TCP", "`127.0.0.1` and the node's", "metrics and health probes"),
     "cleanup": ("TCP", "a cleanup pod's", "progress checks between the pods of an uninstall"),
+    "pods": ("TCP", "the node's, only with `podImages`", "[builds inside pods](builds.md)"),
 }
 """Protocol, address and purpose of each port under the chart's `service`."""
 

@@ -23,7 +23,7 @@ EVERYTHING = [
     *("--set", ",".join(MONITORING)),
     *("--set", "zoneFromNode=true,discovery.kind=kubernetes,namespace.create=true,cleanup.removeState=true"),
     *("--set", "networkPolicy.cilium.enabled=true,startupTaint.enabled=true,priorityClassQuota=true"),
-    *("--set", "spegelGossip.warmUpdates=true"),
+    *("--set", "spegelGossip.warmUpdates=true,spegelGossip.podClients={10.244.0.0/16}"),
 ]
 STANDARD = ["name", "instance", "version", "component", "part-of", "managed-by"]
 
@@ -45,6 +45,8 @@ def values_of(text: Callable[[int, str], str]) -> tuple[dict[str, Any], list[str
     used = []
     for number, (path, pattern, collection) in enumerate(texts(SCHEMA)):
         made = text(number, pattern)
+        if made and path[-1] == "podImages":
+            made = f"docker.io/{made}"
         if not made or path[-1] in {"interval", "scrapeTimeout"}:  # These must be durations.
             continue
         at = values

@@ -8,6 +8,8 @@ CUSTOM = {"monitoring.coreos.com/v1", "cilium.io/v2", "admissionregistration.k8s
 
 HAS_POLICIES = "--api-versions=admissionregistration.k8s.io/v1beta1/MutatingAdmissionPolicy"
 
+BUILDS = "--set=spegelGossip.podImages={docker.io/library/},spegelGossip.podClients={10.244.0.0/16,fd00::/48}"
+
 DIGEST = "sha256:" + "ab" * 32
 MONITORING = ["serviceMonitor.enabled=true", "prometheusRule.enabled=true", "grafanaDashboard.enabled=true"]
 
@@ -37,6 +39,8 @@ VARIANTS: dict[str, list[str]] = {
         *("--set", "networkPolicy.cilium.enabled=true,discovery.kind=kubernetes"),
         *("--set-json", 'networkPolicy.metricsFrom=[{"namespaceSelector":{"matchLabels":{"a":"b"}}}]'),
     ],
+    "builds": [BUILDS, "--set=networkPolicy.cilium.enabled=true"],
+    "builds in the pod network": [BUILDS, "--set=hostNetwork=false,networkPolicy.enabled=true"],
     "monitoring": ["--set", ",".join(MONITORING)],
     "no hosts": ["--set", "spegelGossip.containerdMirrorAdd=false"],
     "no hosts, and no state left": [

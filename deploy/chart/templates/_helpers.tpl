@@ -73,6 +73,15 @@ so a rollback to any chart that mounts it keeps the rotation.
 {{- printf "%s-key-rotated" (include "spegel-gossip.fullname" .) }}
 {{- end }}
 
+{{/* The Service through which builds inside pods reach the mirrors. */}}
+{{- define "spegel-gossip.podServiceName" -}}
+{{- printf "%s-pods" (include "spegel-gossip.fullname" .) }}
+{{- end }}
+
+{{- define "spegel-gossip.podServicePort" -}}
+21504
+{{- end }}
+
 {{/* A cluster that is migrating has both plaintext and a key. */}}
 {{- define "spegel-gossip.hasKey" -}}
 {{- if or (not .Values.cluster.plaintext) .Values.cluster.key.existingSecret }}yes{{ end }}

@@ -30,6 +30,10 @@ cluster access, as under Argo CD, those pods are unknown.
 {{- include "spegel-gossip.portsInUse" (list . "status" .Values.service.metrics.port) }}
 {{- end }}
 
+{{- define "spegel-gossip.podPorts" -}}
+{{- include "spegel-gossip.portsInUse" (list . "pods" .Values.service.pods.port) }}
+{{- end }}
+
 {{/*
 The metadata of a second policy that opens only the new peer port, or nothing unless an upgrade has changed that port.
 Takes (list ROOT API_VERSION KIND NAMESPACE PEER_PORTS).
@@ -74,4 +78,13 @@ ownerReferences:
     - port: {{ int . }}
       protocol: TCP
     {{- end }}
+{{- end }}
+
+{{/* The ports of a NetworkPolicy's rule. Takes a list of TCP ports. */}}
+{{- define "spegel-gossip.tcpPorts" -}}
+ports:
+  {{- range . }}
+  - port: {{ int . }}
+    protocol: TCP
+  {{- end }}
 {{- end }}

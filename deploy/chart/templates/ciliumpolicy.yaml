@@ -2,6 +2,7 @@
 {{- if .Values.networkPolicy.cilium.enabled }}
 {{- $peerPorts := include "spegel-gossip.peerPorts" . | fromJsonArray }}
 {{- $statusPorts := include "spegel-gossip.ciliumPorts" (list (include "spegel-gossip.statusPorts" . | fromJsonArray) "TCP") }}
+{{- $podPorts := include "spegel-gossip.ciliumPorts" (list (include "spegel-gossip.podPorts" . | fromJsonArray) "TCP") }}
 apiVersion: cilium.io/v2
 kind: CiliumClusterwideNetworkPolicy
 metadata:
@@ -22,8 +23,18 @@ spec:
     - {{ include "spegel-gossip.ciliumSource" (list $ .) | indent 6 | trim }}
       {{- $statusPorts | nindent 6 }}
     {{- end }}
+    {{- if .Values.spegelGossip.podImages }}
+    # Builds inside pods.
+    - fromEntities: [cluster]
+      {{- $podPorts | nindent 6 }}
+    {{- end }}
   egress:
     {{- include "spegel-gossip.ciliumPeerEgress" (list . $peerPorts) | nindent 4 }}
+    {{- if .Values.spegelGossip.podImages }}
+    # Builds in the host's network, and the connections with which `doctor` tests that port.
+    - toEntities: [remote-node]
+      {{- $podPorts | nindent 6 }}
+    {{- end }}
     # 53: DNS.
     - toEntities: [cluster]
       toPorts:

@@ -1,6 +1,7 @@
 {{- include "spegel-gossip.restoreSections" . -}}
 {{- if .Values.networkPolicy.enabled }}
 {{- $peerPorts := include "spegel-gossip.peerPorts" . | fromJsonArray }}
+{{- $podPorts := include "spegel-gossip.podPorts" . | fromJsonArray }}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -21,15 +22,29 @@ spec:
     # Metrics. The kubelet's probes come from the node.
     - from:
         {{- toYaml . | nindent 8 }}
-      ports:
-        {{- range include "spegel-gossip.statusPorts" $ | fromJsonArray }}
-        - port: {{ int . }}
-          protocol: TCP
+      {{- include "spegel-gossip.tcpPorts" (include "spegel-gossip.statusPorts" $ | fromJsonArray) | nindent 6 }}
+    {{- end }}
+    {{- if .Values.spegelGossip.podImages }}
+    # Builds inside pods. Some network plugins match no pod by an ipBlock, and the mirror checks the address itself.
+    - from:
+        - namespaceSelector: {}
+        {{- range .Values.spegelGossip.podClients }}
+        - ipBlock:
+            cidr: {{ . | quote }}
         {{- end }}
+      {{- include "spegel-gossip.tcpPorts" $podPorts | nindent 6 }}
     {{- end }}
   egress:
     # The same traffic between mirrors, outbound.
     {{- include "spegel-gossip.peerRule" (list . "to" $peerPorts) | nindent 4 }}
+    {{- if .Values.spegelGossip.podImages }}
+    # The connections with which `doctor` tests the port for builds.
+    - to:
+        - podSelector:
+            matchLabels:
+              {{- include "spegel-gossip.selectorLabels" . | nindent 14 }}
+      {{- include "spegel-gossip.tcpPorts" $podPorts | nindent 6 }}
+    {{- end }}
     # Probes that tell whether a registry is down.
     {{- with .Values.networkPolicy.registryEgress }}
     {{- toYaml . | nindent 4 }}

@@ -46,3 +46,29 @@ spec:
       port: {{ .Values.service.metrics.port }}
       targetPort: status
       protocol: TCP
+{{- if .Values.spegelGossip.podImages }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  # Builds inside pods pull their base images from this name.
+  name: {{ include "spegel-gossip.podServiceName" . | quote }}
+  namespace: {{ include "spegel-gossip.namespace" . | quote }}
+  labels:
+    {{- include "spegel-gossip.labels" (list . dict dict) | nindent 4 }}
+spec:
+  # A mirror serves only the layers of a manifest that it has served.
+  sessionAffinity: ClientIP
+  {{- if semverCompare ">=1.34-0" .Capabilities.KubeVersion.Version }}
+  # `internalTrafficPolicy: Local` would drop a build's packets while its node has no ready mirror.
+  trafficDistribution: PreferSameNode
+  {{- end }}
+  selector:
+    {{- include "spegel-gossip.selectorLabels" . | nindent 4 }}
+  ports:
+    # This port is in the settings of every build, so it does not follow the mirrors' port.
+    - name: pods
+      port: {{ include "spegel-gossip.podServicePort" . }}
+      targetPort: pods
+      protocol: TCP
+{{- end }}

@@ -31,6 +31,17 @@
 {{- if ne (len (uniq $ports)) 3 }}
 {{- $problems = append $problems "service.registry.port, service.router.port and service.metrics.port must differ: two services cannot listen on one port." }}
 {{- end }}
+{{- if and $settings.podImages (has (int .Values.service.pods.port) $ports) }}
+{{- $problems = append $problems "service.pods.port must differ from the mirror's other ports: two services cannot listen on one port." }}
+{{- end }}
+{{- if and $settings.podImages (not $settings.podClients) }}
+{{- $problems = append $problems "spegelGossip.podClients: podImages needs the address ranges of your pods, such as [10.244.0.0/16], because the mirror cannot tell a pod from another machine (docs/tasks/builds.md)." }}
+{{- end }}
+{{- range $settings.podImages }}
+{{- if not (regexMatch `^\^?(localhost|[\w\\\[\]-]*[.:][\w\\\[\].:-]+)(/|$)` .) }}
+{{- $problems = append $problems (printf "spegelGossip.podImages: %q does not begin with a registry's name. Write one registry and the start of its repositories, such as docker.io/library/." .) }}
+{{- end }}
+{{- end }}
 {{- range concat ($settings.registryFilters | default list) ($settings.resolvePolicies | default list) ($settings.tagPolicies | default list) ($settings.minCopiesMatches | default list) ($settings.warm | default list) ($settings.warmUpdatesMatches | default list) }}
 {{- /* Go and Python accept different regular expressions, so only scripts/install can check them fully. */}}
 {{- $pattern := . }}

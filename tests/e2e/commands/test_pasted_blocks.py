@@ -206,4 +206,4 @@ def test_ports_are_reserved_in_the_last_file_and_no_other_file_is_applied(termin
 
     last, text = max(terminal.files().items())
     assert applied == f"-p {last}\n"
-    assert text.strip() == "net.ipv4.ip_local_reserved_ports = 30000-32767,21500-21503"
+    assert text.strip() == "net.ipv4.ip_local_reserved_ports = 30000-32767,21500-21504"
