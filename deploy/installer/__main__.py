@@ -11,6 +11,7 @@ from typing import Any
 import click
 
 from installer import CHART, RELEASE, Node, step
+from installer.builds import print_pod_service
 from installer.check import check_release, print_next_steps
 from installer.cluster import Cluster, ignore_preferences
 from installer.delivery import deliver
@@ -183,6 +184,7 @@ def install(
     step("spegel-gossip is installed")
     print_next_steps(context)
     print_new_nodes(cluster, release)
+    print_pod_service(cluster, release)
     print_unshared_imports(cluster)
 
 

@@ -12,6 +12,9 @@ import click
 
 from installer import RELEASE, Manifest, Node
 
+# The step that builds the image also runs without the plugin on the path.
+lazy from kubectl_spegel_gossip.kubectl import Kubectl
+
 POD_SECURITY = "pod-security.kubernetes.io/enforce"
 
 CONNECT_TIMEOUT = 15
@@ -110,6 +113,10 @@ class Cluster:
 
     def kubectl(self, *arguments: str, remedy: str = "check your kubeconfig", capture: bool = True) -> str:
         return run(*self.kubectl_argv(*arguments), remedy=remedy, capture=capture)
+
+    def plugin_kubectl(self) -> Kubectl:
+        """Return the same access in the form that the plugin's checks take."""
+        return Kubectl(("kubectl", f"--context={self.context}"), self.context, self.server, "")
 
     def helm_argv(self, *arguments: str) -> list[str]:
         namespace = self.release_namespace or self.namespace

@@ -11,7 +11,6 @@ from installer import Node, Pod, step
 from installer.cluster import Cluster, query
 from kubectl_spegel_gossip.eviction import VALUE, floor_of, read_kubelets
 from kubectl_spegel_gossip.image_collection import collection_warnings
-from kubectl_spegel_gossip.kubectl import Kubectl
 from kubectl_spegel_gossip.pod_checks import exclusion
 from spegel_gossip.cli.output import print_line
 
@@ -54,8 +53,7 @@ def floor_options(
     spec: dict[str, Any] = (mirror if is_users else with_raised)["spec"]
     floor = floor_of(spec)
     by_name = {node["metadata"]["name"]: dict(node) for node in nodes if not exclusion(dict(node), spec)}
-    kubectl = Kubectl(("kubectl", f"--context={cluster.context}"), cluster.context, cluster.server, "")
-    found = read_kubelets(kubectl, dict.fromkeys(by_name, spec), by_name)
+    found = read_kubelets(cluster.plugin_kubectl(), dict.fromkeys(by_name, spec), by_name)
     for assumption in found.assumptions():
         print_line(f"warning: {assumption}", err=True)
     if found.endangered and not is_users:

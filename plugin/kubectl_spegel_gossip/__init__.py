@@ -10,6 +10,7 @@ target      what those flags select
 doctor      `doctor`, with the state of the mirror's pods added
 pod_checks  why a node has no working mirror pod
 admission   what a LimitRange or a policy has changed in the mirror's pods; the installer uses it too
+pod_service  checks the Service for builds inside pods; the installer uses it too
 eviction    compares the mirror's disk floor with the kubelets' thresholds; the installer uses it too
 image_collection  the warnings about those thresholds that remove images
 why         `why POD`

@@ -29,6 +29,7 @@ from kubectl_spegel_gossip.output import (
     write_new_file,
 )
 from kubectl_spegel_gossip.pod_checks import PodProblem, check_nodes_without_pod, check_pod
+from kubectl_spegel_gossip.pod_service import check_pod_service
 from kubectl_spegel_gossip.releases import Mirror, NotInstalledError, Release, find_releases, is_ready
 from kubectl_spegel_gossip.startup_taint import Policy, TaintProblem, check_taints, our_policies
 from kubectl_spegel_gossip.target import Target
@@ -38,7 +39,9 @@ TAINT_CHECK: Final = "startup-taint"
 EVICTION_CHECK: Final = "eviction"
 COLLECTION_CHECK: Final = "image-collection"
 ADMISSION_CHECK: Final = "admission"
+SERVICE_CHECK: Final = "pod-service"
 _SUBJECTS: Final = {
+    SERVICE_CHECK: "the Service for builds",
     ADMISSION_CHECK: "the spec of the mirror's pods",
     TAINT_CHECK: "the startup taint",
     EVICTION_CHECK: "minFreeSpace",
@@ -189,6 +192,11 @@ def _check_admission(release: Release, only: str | None = None) -> list[Json]:
     ]
 
 
+def _check_service(target: Target) -> list[Json]:
+    problems = check_pod_service(target.kubectl, target.release)
+    return [{"check": SERVICE_CHECK, **asdict(problem), "about": [], "link": LINK} for problem in problems]
+
+
 def _check_kubelets(target: Target, nodes: Sequence[Json], only: str | None = None) -> list[Json]:
     """Check the node `only`, or all nodes."""
     specs = {
@@ -257,6 +265,7 @@ def _check_cluster(target: Target, flags: Sequence[str], *, as_json: bool) -> in
     added = _taint_findings(_check_taints(target.kubectl, nodes or [], target.releases))
     added += _check_kubelets(target, nodes or [])
     added += _check_admission(target.release)
+    added += _check_service(target)
     if as_json:
         health = _cluster_json(target, flags, pods, added)
         print_json(health)

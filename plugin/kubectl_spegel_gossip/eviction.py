@@ -176,6 +176,7 @@ def _may_store_copies(pod_spec: Json, node: Json | None) -> bool:
         last.get("warm-updates", "off") not in _OFF
         or last.get("min-copies", "1") != "1"
         or "warm" in last
+        or "pod-image" in last
         or any(node is None or selector <= labels for selector in selectors)
     )
 

@@ -105,6 +105,7 @@ def test_the_strictest_pool_decides():
         (spec(KEEP_LAYERS="false"), False),
         (spec("--keep-layers", KEEP_LAYERS="false"), True),
         (spec("--no-keep-layers", "--min-copies", "2"), True),
+        (spec("--no-keep-layers", "--pod-image=docker.io/library/"), True),
         (spec("--no-keep-layers", "--warm-updates"), True),
         (spec("--no-keep-layers", "--warm=app"), True),
         (spec("--no-keep-layers", "--warm-on=pool=gpu:app", "--warm-on=pool=db:app"), True),
