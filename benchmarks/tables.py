@@ -12,6 +12,7 @@ from textwrap import fill
 
 from benchmarks import chart, summary
 from benchmarks.aged import images_mebibytes, load_mebibytes
+from benchmarks.builds import CASES as BASES
 from benchmarks.cells import megabytes, spread, timed
 from benchmarks.harness import ROOT, time_bound
 from benchmarks.herds import CASES as HERDS
@@ -166,6 +167,21 @@ def warm(saved: Results) -> Rows:
             title,
             *(spread(saved.values("updates", f"one_by_one-{one}", name), digits) for one in UPDATE_COLUMNS),
         )
+
+
+@table
+def builds(saved: Results) -> Rows:
+    titles = {
+        "no_mirror": CONTESTANTS["no_mirror"],
+        "cache": "Distribution as a pull-through cache",
+        "ours": "spegel-gossip with `podImages`",
+    }
+    yield "base image", "BuildKit's mirror", "counted pulls", "copies"
+    for case, layers in BASES.items():
+        for name, title in titles.items():
+            pulls = spread(saved.values("builds", f"{case}-{name}", "counted pulls"), 0)
+            copies = spread(saved.values("builds", f"{case}-{name}", "copies"))
+            yield megabytes(layers) if name == "no_mirror" else "", title, pulls, copies
 
 
 @table

@@ -204,6 +204,13 @@ class Registry:
             counted = [one for one in counted if one.path.rpartition("/")[2] in artifact.digests]
         return sum(one.size for one in counted)
 
+    def counted_pulls(self, image: Artifact) -> int:
+        """Return the downloads of one platform's manifest since the last `forget`, as Docker Hub counts."""
+        path = f"/manifests/{image.root.digest}"
+        return sum(
+            (one.method, one.status) == ("GET", 200) for one in self.requests() if one.path.endswith(path)
+        )
+
     def sending_to(self) -> dict[str, int]:
         """Return the bytes in the registry's send queues, by client address."""
         listed = self.namespace.run("ss", "-Htn", "state", "established", "sport", "=", f":{REGISTRY_PORT}")
