@@ -127,7 +127,8 @@ def test_a_stale_cache_that_only_the_witness_uses_ends_no_cover(bench):
     bench.registry.stop()
 
     assert pull(bench.puller, bench.name("v1")) == result(image)
-    assert cache.requests == []
+    # The holder may still survey the images of earlier tests, by digest. A witness would ask for the tag.
+    assert [one.path for one in cache.requests if "/manifests/sha256:" not in one.path] == []
 
 
 def test_a_pod_that_waits_on_a_blocked_image_does_not_get_it_in_an_outage(bench):
