@@ -72,6 +72,11 @@ def may_read_part(access: PartAccess, *, is_listed_by_public_image: bool) -> boo
     return access is PartAccess.SHOWN or (access is PartAccess.UNKNOWN and is_listed_by_public_image)
 
 
+def is_the_blob(stated: int | None, known: Iterable[int | None]) -> bool:
+    """Return whether a response is the blob, by its size. A login page has a success status too."""
+    return stated is not None and all(size in {None, stated} for size in known)
+
+
 def has_urls(manifest: Manifest) -> bool:
     """Return whether a manifest would send its reader to hosts that its author has chosen."""
     return any(child.urls for child in manifest.children)

@@ -64,6 +64,7 @@ class Pods:
             background=background,
             ttl=config.spare_ttl,
             is_registry_up=parts.upstreams.is_up,
+            offer=parts.repositories.add_spare,
             stretched=parts.swarm.peers.stretched,
         )
         gate = Gate(

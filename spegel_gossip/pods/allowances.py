@@ -6,7 +6,9 @@ A client is an address, which may stand for all pods of a node.
 from collections import deque
 from typing import Final
 
+from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference
+from spegel_gossip.util.bounded import BoundedTable
 
 MAX_NAMES: Final = 100
 NAME_INTERVAL: Final = 600.0
@@ -24,6 +26,8 @@ class Allowance:
     def __init__(self) -> None:
         self._asked_at: dict[Reference, float] = {}
         self._pulled_at: deque[float] = deque()
+        self.indexes: BoundedTable[Digest, None] = BoundedTable(MAX_NAMES)
+        """The indexes that a sticky client has got from this node, and so cannot finish at the registry."""
 
     def take_name(self, name: Reference, now: float) -> bool:
         """Count a name that costs a request to the registry. Return False at the limit."""

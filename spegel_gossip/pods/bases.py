@@ -62,6 +62,9 @@ class Bases:
     ttl: float
     is_registry_up: Callable[[Reference], Awaitable[bool]]
 
+    offer: Callable[[Image], None]
+    """Offers a base's blobs to peers, even if a newer image has its tag."""
+
     stretched: Callable[[float], float]
     """Lengthens a timeout while the node's CPUs are busy."""
 
@@ -150,6 +153,7 @@ class Bases:
     async def _rank(self) -> None:
         await self.spares.refresh()
         for image in self.stored():
+            self.offer(image)
             self.spares.rank(image, Priority.BASE, dispensability=-self._last_use(image))
 
     def _last_use(self, image: Image) -> float:

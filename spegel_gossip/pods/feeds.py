@@ -31,7 +31,10 @@ log = structlog.get_logger(__name__)
 ARRIVING_BLOBS_PATH: Final = "/bases/blobs/"
 
 MAX_FEEDS: Final = 128
-"""Downloads at once. At the limit, a blob is left to the registry, and at half of it a new image."""
+"""Downloads at once. At the limit, another waits. At half of it, a new image is left to the registry."""
+
+RATE_LIMIT_PAUSES: Final = (1.0, 2.0, 4.0)
+"""Seconds before each repeat of a request that got a 429. buildah and skopeo would repeat it too."""
 
 BUFFER_BYTES: Final = READ_CHUNK
 """A download waits while its reader has this many bytes left to read, or as many as it reads at once."""
@@ -112,22 +115,20 @@ class Feeds:
         self._registry = registry
         self._background = background
         self._reject = reject
+        self._slots = trio.Semaphore(MAX_FEEDS)
         self.count = 0
 
     def open(self, part: Part, *, start: int, size: int) -> Feed:
         feed = Feed(part, start=start, size=size)
-        if self.count < MAX_FEEDS:
-            self.count += 1
-            self._background.start_soon(partial(self._run, feed))
-        else:
-            feed.end(f"this node is downloading {MAX_FEEDS} blobs for pods already")
+        self.count += 1
+        self._background.start_soon(partial(self._run, feed))
         return feed
 
     async def _run(self, feed: Feed) -> None:
         failure = "the download has ended"
         try:
             with feed.scope:
-                async with aclosing(self._sources.in_order(feed.part)) as sources:
+                async with self._slots, aclosing(self._sources.in_order(feed.part)) as sources:
                     async for source in sources:
                         if source is None:
                             failure = await self._from_registry(feed)
@@ -143,12 +144,15 @@ class Feeds:
 
     async def _from_registry(self, feed: Feed) -> str:
         """Resume for as long as each response brings a byte. Return the last response's description."""
+        pauses = iter(RATE_LIMIT_PAUSES)
         while True:
             start = feed.received
             result = await self._registry.download_blob(
                 feed.part.name, start=start, size=feed.size, write=feed.write
             )
-            if feed.received in {start, feed.size}:
+            if result.status == 429 and (pause := next(pauses, None)):
+                await trio.sleep(pause)
+            elif feed.received in {start, feed.size}:
                 return result.detail
 
     async def _try_peer(self, feed: Feed, source: PeerSource) -> None:
@@ -165,7 +169,7 @@ class Feeds:
         path = f"{ARRIVING_BLOBS_PATH}{part.key.repository}/" if source.is_claimant else BLOBS_PATH
         # A claimant's first byte comes from the registry, for which this node would have to wait too.
         time_limit = peers.stretched(BOUND if source.is_claimant else peers.config.first_byte_timeout)
-        wanted = BlobRange(part.digest, start, None, feed.size, path)
+        wanted = BlobRange(part.digest, start, None, feed.size, path, is_background=True)
         response = (await open_blob(peers.client, source.peer, wanted, time_limit=time_limit)).response
         peers.suspects.record_sender(part.digest, source.peer.name)
         feed.check_digest()

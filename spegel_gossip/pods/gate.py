@@ -9,7 +9,7 @@ from typing import Final
 import trio
 
 from spegel_gossip.admission.names import Origin
-from spegel_gossip.admission.pods import PartAccess, may_read_part, may_record_name
+from spegel_gossip.admission.pods import PartAccess, is_the_blob, may_read_part, may_record_name
 from spegel_gossip.endpoint.keyless import PUBLIC_INTERVAL
 from spegel_gossip.interfaces.declines import DeclineReason, DeferredToRegistryError
 from spegel_gossip.interfaces.manifests import VerifiedManifest
@@ -68,7 +68,12 @@ class Gate:
         self._config = config
         self._registry = registry
         self._repositories = repositories
-        self._answers: BoundedTable[Reference, _Answer] = BoundedTable(MAX_PARTS)
+        self._answers: BoundedTable[tuple[Reference, bool], _Answer] = BoundedTable(MAX_PARTS)
+        """By the name and by whether it was requested as a blob. A registry lacks a manifest as a blob."""
+
+        self._meanings: BoundedTable[Reference, Digest] = BoundedTable(MAX_PARTS)
+        """The digest under which each tag may be stored, by the registry's latest answer."""
+
         self._public_at: BoundedTable[str, float] = BoundedTable(MAX_PARTS)
         self._covered_at: BoundedTable[str, float] = BoundedTable(MAX_PARTS)
         self._resolving: Counter[Reference] = Counter()
@@ -96,9 +101,11 @@ class Gate:
         finally:
             self._resolving -= Counter([name])
 
-    async def admit(self, part: Part, *, is_blob: bool, root: Digest | None) -> PartAccess:
-        """Raise `DeferredToRegistryError` unless a pod may read a part. `root` is an image that lists it."""
-        access = (await self._answer_for(part, is_blob=is_blob)).access
+    async def admit(
+        self, part: Part, *, is_blob: bool, root: Digest | None, size: int | None = None
+    ) -> PartAccess:
+        """Raise `DeferredToRegistryError` unless a pod may read a part, which `root` lists with `size`."""
+        access = (await self._answer_for(part, is_blob=is_blob, listed_size=size)).access
         is_listed = False
         if access is PartAccess.UNKNOWN and root is not None:
             is_listed = await self._access.is_public_image(pinned(part.image, root))
@@ -110,7 +117,11 @@ class Gate:
 
     def size_of(self, blob: Part) -> int | None:
         """Return the size that the registry has stated for a blob."""
-        return self._answers.get(blob.name, _NO_ANSWER).size
+        return self._answers.get((blob.name, True), _NO_ANSWER).size
+
+    def stored_name(self, name: Reference, root: Digest) -> Reference:
+        """Return the name for a base. Under its tag, it would hide the node's other image of that tag."""
+        return name if self._meanings.get(name) == root else pinned(name, root)
 
     async def _resolve(self, name: Reference, load: Load) -> tuple[Part, VerifiedManifest]:
         async with trio.open_nursery() as nursery:
@@ -150,6 +161,9 @@ class Gate:
         """Load the manifest that the registry has named, and let an outage serve that one from now on."""
         name, best = part.image, next(iter(known), None)
         may_record = may_record_name(self.policy_of(name), best.origin if best else Origin.ABSENT)
+        self._meanings.pop(name, None)
+        if may_record or best is None or (best.digest == part.digest and not best.origin.is_local):
+            self._meanings[name] = part.digest
         if may_record and best and best.digest != part.digest:
             self._catalog.contradict(name, part.digest, known)
         manifest = await load(part)
@@ -178,35 +192,42 @@ class Gate:
         served = await self._resolver.cover_only_attempt(part.image, candidate, load_held, probe, began_at)
         return None if served is None else served[0]
 
-    async def _answer_for(self, part: Part, *, is_blob: bool) -> _Answer:
+    async def _answer_for(self, part: Part, *, is_blob: bool, listed_size: int | None) -> _Answer:
+        def has_size(stated: int | None) -> bool:
+            return is_the_blob(stated, (listed_size, self._catalog.store.blobs().get(part.digest)))
+
         name = part.name
-        earlier = self._answers.get(name, _NO_ANSWER)
+        earlier = self._answers.get((name, is_blob), _NO_ANSWER)
         is_current = _is_recent(self._public_at, name) and trio.current_time() < earlier.at + PART_INTERVAL
-        if earlier.access is PartAccess.SHOWN and is_current:
+        if earlier.access is PartAccess.SHOWN and is_current and (not is_blob or has_size(earlier.size)):
             return earlier
         if _is_recent(self._covered_at, name) or self._upstreams.is_declared_down(name):
-            return self._record(name, NO_RESULT)
-        if is_blob:
-            return self._record(name, *await self._registry.find_blob(name))
-        return self._record(name, await self._registry.find_manifest(name))
+            return self._record(name, NO_RESULT, is_blob=is_blob)
+        if not is_blob:
+            return self._record(name, await self._registry.find_manifest(name))
+        result, size = await self._registry.find_blob(name)
+        is_other_content = result.shows_public_repository and not has_size(size)
+        return self._record(name, NO_RESULT if is_other_content else result, is_blob=True, size=size)
 
-    def _record(self, name: Reference, result: ProbeResult, size: int | None = None) -> _Answer:
+    def _record(
+        self, name: Reference, result: ProbeResult, *, is_blob: bool = False, size: int | None = None
+    ) -> _Answer:
         """Return the registry's latest word on a name. A failure does not lift a refusal."""
-        now, repository = trio.current_time(), repository_of(name)
+        now, repository, key = trio.current_time(), repository_of(name), (name, is_blob)
         if result.shows_public_repository or result.is_refusal:
             self.failures.pop(name.registry, None)
         elif result is not NO_RESULT:
             self.failures[name.registry] = result.detail, now
         if result.shows_public_repository:
-            self._answers[name] = _Answer(PartAccess.SHOWN, now, size)
+            self._answers[key] = _Answer(PartAccess.SHOWN, now, size)
             self._public_at[repository] = now
             self._covered_at.pop(repository, None)
-            return self._answers[name]
+            return self._answers[key]
         if result.is_refusal:
-            self._answers[name] = _Answer(PartAccess.REFUSED, now)
+            self._answers[key] = _Answer(PartAccess.REFUSED, now)
             self._public_at.pop(repository, None)
             self._covered_at.pop(repository, None)
-        earlier = self._answers.get(name, _NO_ANSWER)
+        earlier = self._answers.get(key, _NO_ANSWER)
         return earlier if earlier.access is PartAccess.REFUSED else _NO_ANSWER
 
 

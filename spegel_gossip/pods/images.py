@@ -82,12 +82,12 @@ class PodImages:
         listing = self._listings.manifests.get(name)
         if listing is None or not (listing.parents or self.gate.is_just_resolved(name)):
             return await self._begin(name, builder, listing)
-        if not (builder.is_sticky and listing.parents):
+        if not (builder.is_sticky and listing.parents and listing.root in builder.allowance.indexes):
             return await self._follow(listing, builder)
         try:
             return await self._follow(listing, builder, is_bound=True)
         except DeferredToRegistryError as exc:
-            self._record_failure(listing)
+            self._record_failure(listing, builder)
             raise MissingPlatformError(str(exc)) from exc
 
     async def blob(
@@ -101,7 +101,7 @@ class PodImages:
                 raise DeferredToRegistryError(DeclineReason.NO_SOURCE)
             listing = ListedPart(part, size=size)
         else:
-            access = await self.gate.admit(listing.part, is_blob=True, root=listing.root)
+            access = await self.gate.admit(listing.part, is_blob=True, root=listing.root, size=listing.size)
             if not builder.is_sticky:
                 await self._require_source(listing.part, access)
         if is_head:
@@ -109,7 +109,7 @@ class PodImages:
         try:
             return await self._open(listing, builder, requested)
         except ContentStoreError as exc:
-            self._record_failure(listing)
+            self._record_failure(listing, builder)
             raise DeferredToRegistryError(DeclineReason.NO_SOURCE, str(exc)) from exc
 
     async def _begin(self, name: Reference, builder: Builder, earlier: ListedPart | None) -> VerifiedManifest:
@@ -156,7 +156,7 @@ class PodImages:
             is_held = await self._check_blobs(listing, manifest, must_foresee=must_foresee)
             if manifest.kind is ManifestKind.IMAGE and listing.is_runnable and not is_held:
                 base = Image(
-                    name=listing.part.image,
+                    name=self.gate.stored_name(listing.part.image, listing.root),
                     manifests=(*listing.parents, own),
                     parts=manifest.children,
                     updated_at=self.wall_clock(),
@@ -164,6 +164,7 @@ class PodImages:
                 )
         elif must_foresee:
             await self._check_index(listing, own, manifest, builder)
+            builder.allowance.indexes[listing.root] = None
         self._listings.add(listing, own, manifest, base)
         self.bases.note_use(verified.digest)
 
@@ -175,7 +176,7 @@ class PodImages:
 
         async def check(blob: Descriptor) -> bool:
             part = replace(listing.part, digest=blob.digest)
-            access = await self.gate.admit(part, is_blob=True, root=listing.root)
+            access = await self.gate.admit(part, is_blob=True, root=listing.root, size=blob.size)
             if await is_held(part):
                 return True
             if must_foresee:
@@ -221,9 +222,10 @@ class PodImages:
             await close_source(source)
             raise
 
-    def _record_failure(self, listing: ListedPart) -> None:
+    def _record_failure(self, listing: ListedPart, builder: Builder) -> None:
         """Decline an image for a while, so that a sticky client's retry uses the registry."""
         self._failed_until[listing.root] = trio.current_time() + RETRY_INTERVAL
+        builder.allowance.indexes.pop(listing.root, None)
 
 
 def _take_name(name: Reference, builder: Builder) -> None:

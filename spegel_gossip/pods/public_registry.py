@@ -222,5 +222,5 @@ class _BlobReader:
             if wanted:
                 await self.write(wanted)
 
-        if offset <= self.start and size in {None, self.size}:
+        if offset <= self.start and size == self.size:
             await _read_all(body, write_from_start, limit=self.size - offset)

@@ -2,6 +2,7 @@
 
 import json
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
 
@@ -9,6 +10,8 @@ from e2e.pods.builders import MB, SEEDS, base_image, bases, size_of, wait_stored
 from lab import images, kubelet
 from lab.containerd import BOTH
 from lab.process import wait_until
+from spegel_gossip.stores.containerd.config import ContainerdConfig
+from spegel_gossip.stores.containerd.service import ContainerdService
 
 CONTAINERD_VERSIONS = BOTH
 IS_STOCK = True
@@ -60,6 +63,23 @@ def test_a_moved_tag_counts_at_once_and_in_an_outage(pod):
     c.wait_holders(new.root.digest, b.name)
     pod.registry.stop()
     assert [pod.skopeo(node, name) for node in (a, c)] == [image_id(new)] * 2
+
+
+def test_a_build_from_a_tags_old_digest_does_not_become_that_tag(pod):
+    a = pod.lab.nodes[0]
+    old, new = base_image(), base_image()
+    name = pod.push(old, "library/pinned")
+    assert pod.get(a, name)[0] == 200
+    pod.push(new, "library/pinned")
+    pod.skopeo(a, name)
+    wait_stored(a, new)
+
+    assert pod.skopeo(a, f"docker.io/library/pinned@{old.root.digest}") == image_id(old)
+    wait_stored(a, old)
+
+    with closing(ContainerdService(ContainerdConfig(address=a.containerd.socket))) as service:
+        tagged = {str(one.target.digest) for one in service.images() if str(one.tag) == name}
+    assert tagged == {new.root.digest}
 
 
 def test_a_rate_limit_does_not_stop_a_build(pod):
