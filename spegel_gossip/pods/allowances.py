@@ -21,12 +21,15 @@ PULL_INTERVAL: Final = 6 * 3_600.0
 At the limit, an image that the cluster lacks is left to the registry.
 """
 
+MAX_INDEXES: Final = 256
+"""At the limit, a platform of the client's oldest index is checked like a new image, and may be declined."""
+
 
 class Allowance:
     def __init__(self) -> None:
         self._asked_at: dict[Reference, float] = {}
         self._pulled_at: deque[float] = deque()
-        self.indexes: BoundedTable[Digest, None] = BoundedTable(MAX_NAMES)
+        self.indexes: BoundedTable[Digest, None] = BoundedTable(MAX_INDEXES)
         """The indexes that a sticky client has got from this node, and so cannot finish at the registry."""
 
     def take_name(self, name: Reference, now: float) -> bool:

@@ -14,18 +14,20 @@ FAILS_AT = 0.3
 UNAVAILABLE = {"peer-tls", "watchdog", "heap", "mounts", "startup-taint", "node-labels"}
 """The simulation has no TLS, processes, mounts or API server."""
 
-ONLY_LISTENERS = {"ledger", "manifest_downloads"}
+ONLY_LISTENERS = {"ledger", "manifest_downloads", "bursts"}
+FOR_BUILDS = {"pod-port", "pod-downloads", "base-expiry"}
 SIMULATED = [name for name in TASKS if name not in UNAVAILABLE | ONLY_LISTENERS]
 
 
 def roll_out(failing, monkeypatch):
     """Return the verdict, and how often the `failing` task was started."""
     warming = () if failing == "spare-cleanup" else (("warm-updates", "true"),)
+    builds = (("pod-image", "registry.test/"), ("pod-client", "192.0.2.0/24")) * (failing in FOR_BUILDS)
     scenario = Scenario(
         (Node(down=10), Node(down=10)),
         (HELD, NEW),
         (Pull(0, 1, HELD.name), Pull(3, 0, NEW.name), Pull(3, 1, NEW.name)),
-        settings=(("write-hosts", "true"), ("min-copies", "2"), *warming),
+        settings=(("write-hosts", "true"), ("min-copies", "2"), *warming, *builds),
     )
     supervise, starts = Supervisor.supervise, []
 
