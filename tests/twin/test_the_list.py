@@ -71,6 +71,7 @@ ROWS = {
     "Removal": {
         "corrupt": r"pulls: calls Content/Abort for layer-sha256:\w+",
         "copies": "calls Leases/Delete for spegel-gossip-(spare|warm|prefetch)",
+        "base images": r"calls Leases/Delete for spegel-gossip-base-\d+",
     },
 }
 """For each row: words that it must contain, and the action that they announce, perhaps with its phase."""
@@ -89,8 +90,9 @@ OWN_WORK = "|".join(
 
 
 def rows_of(text):
-    """Return each table row's cells, by the bold words with which it begins."""
-    rows = [line.strip("| ").split(" | ") for line in text.splitlines() if line.startswith("| ")]
+    """Return the cells of each row for the default settings, by the bold words with which it begins."""
+    lines = text.partition("## If you serve builds in pods")[0].splitlines()
+    rows = [line.strip("| ").split(" | ") for line in lines if line.startswith("| ")]
     return {re.match(r"\*\*(.+?)[,:]?\*\*", row[0])[1]: row for row in rows if row[0] != "action"}
 
 
