@@ -2,7 +2,7 @@
 
 The transfer service queues the downloads of all pulls for a few slots. Each resolved pull lists every queued
 download three times a second, so that work grows with the square of the burst. Thirty pulls take most of a
-core, and any delay that the mirror adds makes them take it for longer.
+core, and any delay that the mirror adds prolongs that work.
 
 A pull whose name is still being resolved costs nothing. So while the queue is long, the request for a new
 name waits. The pull loses no time, because its manifest would wait behind the same downloads.
@@ -31,13 +31,16 @@ from spegel_gossip.oci.reference import Reference, repository_of
 from spegel_gossip.util.multimap import MultiMap
 
 QUEUE_PER_SLOT: Final = 4
-"""The length of a long queue, for each slot. It keeps the slots busy while a far registry resolves a name."""
+"""The length of a long queue, for each slot.
+
+A queue this long keeps the slots busy while a far registry resolves a name.
+"""
 
 MAX_HOLD: Final = 20.0
 """Seconds after which a pull is let in anyway. containerd waits 30 s for a response."""
 
 RESOLVE_TIMEOUT: Final = 2.0
-"""Seconds for which a pull may take to reach the queue. It may have failed, which the mirror does not see."""
+"""Seconds for which a pull may take to reach the queue. The mirror does not see a failed pull end."""
 
 
 class Bursts:
