@@ -56,6 +56,11 @@ class Pod:
     def start_mirrors(self, *arguments, nodes=None):
         own = (r"--pod-image=docker\.io/(library|public|team)/", f"--pod-client={self.namespace.address}")
         self.lab.start_nodes(*own, f"--pod-listen=0.0.0.0:{POD_PORT}", ROOMY, *arguments, nodes=nodes)
+        # A ring follows the members up to a second later, and each ring has its own owner of a claim.
+        wait_until(
+            lambda: len({node.admin("/ring")["epoch"] for node in nodes or self.lab.nodes}) == 1,
+            what="the nodes to agree on the ring",
+        )
 
     def push(self, image, repository=None, tag="1"):
         repository = repository or f"library/base{next(SEEDS)}"
