@@ -156,6 +156,20 @@ def test_a_pod_cannot_send_a_node_to_a_host_of_its_choice(pod, lab):
             listener.accept()
 
 
+def test_only_the_client_that_got_an_index_gets_its_manifest_with_urls(pod, lab):
+    """That client cannot turn to the registry any more. Every other one still can."""
+    a, b = lab.nodes
+    pod.start_mirrors()
+    foreign = with_layer(base_image(), base_image().blobs[1].descriptor(urls=["http://192.0.2.1/layer"]))
+    name = pod.push(images.index_of({"amd64": base_image(), "arm64": foreign}))
+
+    assert pod.get(a, name)[0] == 200
+
+    status, body = pod.get(a, name, foreign.root, kind="manifests", namespace=b.namespace)
+    assert (status, b"other hosts" in body) == (404, True)
+    assert pod.get(a, name, foreign.root, kind="manifests") == (200, foreign.root.head)
+
+
 def test_only_pods_and_nodes_are_served(pod, lab):
     pod.start_mirrors()
     a, b = lab.nodes
