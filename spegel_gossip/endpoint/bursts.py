@@ -28,6 +28,7 @@ from spegel_gossip.interfaces.content import (
 )
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.oci.reference import Reference, repository_of
+from spegel_gossip.util.bounded import BoundedTable
 from spegel_gossip.util.multimap import MultiMap
 
 QUEUE_PER_SLOT: Final = 4
@@ -42,6 +43,9 @@ MAX_HOLD: Final = 20.0
 RESOLVE_TIMEOUT: Final = 2.0
 """Seconds for which a pull may take to reach the queue. The mirror does not see a failed pull end."""
 
+MAX_UNFINISHED: Final = 1_024
+"""At the limit, the oldest name is forgotten, and its retry can be held."""
+
 
 class Bursts:
     def __init__(self, shared_slots: Callable[[], int]) -> None:
@@ -49,6 +53,12 @@ class Bursts:
         self._shared_slots = shared_slots
         self._stored: MultiMap[str, Reference] = MultiMap()
         """The node's images by repository. Another tag there may be the same image, which needs no slot."""
+
+        self._unfinished: BoundedTable[Reference, None] = BoundedTable(MAX_UNFINISHED)
+        """The names that were let in, and have no image yet.
+
+        Another pull of one shares its downloads, or is a retry, which may need all 30 s to prove an outage.
+        """
 
         self._begun_at: deque[float] = deque()
         """When the pulls of the last `MAX_HOLD` seconds were let in."""
@@ -65,7 +75,7 @@ class Bursts:
 
     async def wait_turn(self, name: Reference) -> float:
         """Wait until the queue has room for a pull, and return the seconds that this took."""
-        if not self._shared_slots() or repository_of(name) in self._stored:
+        if not self._shared_slots() or repository_of(name) in self._stored or name in self._unfinished:
             return 0.0
         held_at = trio.current_time()
         with trio.move_on_after(MAX_HOLD):
@@ -73,6 +83,7 @@ class Bursts:
                 while (wait := self._patience(held_at)) > 0:
                     with trio.move_on_after(wait):
                         await self._shortened.park()
+        self._unfinished[name] = None
         self._begun_at.append(now := trio.current_time())
         self._resolving.append((now, repository_of(name)))
         return now - held_at
@@ -94,6 +105,7 @@ class Bursts:
                 self._shortened.unpark()
             case ImageChanged(name):
                 self._stored.add(repository_of(name), name)
+                self._unfinished.pop(name, None)
             case ImageRemoved(name):
                 self._stored.discard(repository_of(name), name)
             case _:

@@ -145,10 +145,11 @@ class Resolver:
             RegistryDownError: the same, but a probe has failed, and its error explains a failed pull.
         """
         policy = effective_policy(name, self._config)
-        began_at = trio.current_time() - waited
+        began_at = trio.current_time() - (0.0 if may_hang else waited)
         if login:
             login = await self.effective_login(name, login)
-        failed = self._attempts.take_failed(name, self._catalog.unix_ms(), login.key if login else None)
+        arrived_at_ms = self._catalog.unix_ms() - round(waited * 1000)
+        failed = self._attempts.take_failed(name, arrived_at_ms, login.key if login else None)
 
         choice = await self._chooser.choose(name)
         self._chooser.count_refusal(name, choice)

@@ -248,6 +248,12 @@ def _selects_local_pull(settings: Mapping[str, Any]) -> bool:
     )
 
 
+def may_select_local_pull(release: Release, files: ConfigFiles) -> bool:
+    """Return whether the files turn on one of CRI's switches for images that is off by default."""
+    settings = image_settings(release, files)
+    return any(value is True for key, value in settings.items() if key != "disable_snapshot_annotations")
+
+
 def deprecated_in(registry: Mapping[str, Any]) -> set[str]:
     """Return the deprecated settings in CRI's `registry` table."""
     return {name for key, name in _DEPRECATED.items() if registry.get(key)}

@@ -246,8 +246,10 @@ def _with_test(
     release, known = configuration.release, configuration.known
     if known is None or release < config_toml.WITH_TRANSFER:
         return configuration
-    has_transfers_slots = not known.accepts_path_list and known.download_slots != DEFAULT_SLOTS
-    if ":" not in known.config_path and not (known.config_path and has_transfers_slots):
+    may_have_other_slots = not known.accepts_path_list and (
+        known.download_slots != DEFAULT_SLOTS or config_toml.may_select_local_pull(release, files)
+    )
+    if ":" not in known.config_path and not (known.config_path and may_have_other_slots):
         return configuration
     is_split = tester.is_split(service, known.config_path)
     running = config_toml.from_files(release, files, pulls_locally=tester.pulls_locally)

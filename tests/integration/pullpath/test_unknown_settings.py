@@ -142,14 +142,39 @@ def test_a_test_decides_which_kind_of_pull_reads_a_list(
     assert (known.directories, known.download_slots) == ([*map(Path, directories)], slots)
 
 
-@pytest.mark.parametrize(("transfer", "pulls"), [("", 0), (TRANSFER, 1)])
-def test_one_directory_costs_a_test_only_if_the_slots_depend_on_it(tmp_path, transfer, pulls):
+def shared_slots(configuration):
+    path = PullPath(
+        hosts_dirs=[Path("/a")],
+        mirror=Address("127.0.0.1", 21500),
+        containerd_address=Path("/socket"),
+        configuration=lambda: configuration,
+    )
+    return path.shared_download_slots()
+
+
+@pytest.mark.parametrize(
+    ("settings", "pulls", "shared"),
+    [
+        ("", 0, 3),
+        ("disable_snapshot_annotations = true", 0, 3),
+        ("use_local_image_pull = true", 0, 0),
+        ("image_pull_with_sync_fs = true", 1, 0),
+        ("ignore_descriptor_urls = true", 1, 0),
+        (TRANSFER, 1, 0),
+    ],
+)
+def test_one_directory_costs_a_test_only_if_the_slots_depend_on_it(tmp_path, settings, pulls, shared):
     containerd = ConfiguredContainerd(
         tmp_path, pull_error='failed to resolve reference "": stat /a/127.0.0.1'
     )
 
-    known = containerd.start(
-        f'{CRI}ignore_descriptor_urls = true\nregistry.config_path = "/a"\n{transfer}'
-    ).known
+    configuration = containerd.start(f'{CRI}registry.config_path = "/a"\n{settings}')
 
-    assert (known.download_slots, containerd.pulls) == (3, pulls)
+    assert (configuration.known.download_slots, containerd.pulls) == (3, pulls)
+    assert shared_slots(configuration) == shared
+
+
+def test_an_unseen_file_may_give_each_pull_its_own_slots(tmp_path):
+    configuration = ConfiguredContainerd(tmp_path).start(f'{PARTIAL}{CRI}registry.config_path = "/a"')
+
+    assert shared_slots(configuration) == 0

@@ -85,10 +85,10 @@ class LoneResolver:
             self.store.add_blob(blob.head)
         await self.resolver.on_content(ImageChanged(name, ROOT, _wall_clock(), is_imported=True))
 
-    async def is_resolved_by_cluster(self, name, *, may_hang=False, login=None):
+    async def is_resolved_by_cluster(self, name, *, may_hang=False, waited=0.0, login=None):
         """Send the first request of a pull."""
         try:
-            await self.resolver.resolve(name, self.manifests, may_hang=may_hang, login=login)
+            await self.resolver.resolve(name, self.manifests, may_hang=may_hang, waited=waited, login=login)
         except DeferredToRegistryError, RegistryDownError:
             return False
         return True

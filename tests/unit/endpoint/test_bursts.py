@@ -9,6 +9,7 @@ import trio
 from spegel_gossip.endpoint.bursts import MAX_HOLD, QUEUE_PER_SLOT, RESOLVE_TIMEOUT, Bursts
 from spegel_gossip.interfaces.content import (
     ImageChanged,
+    ImageRemoved,
     PartialChanged,
     PartialInterrupted,
     PartialRemoved,
@@ -100,6 +101,23 @@ async def test_a_new_tag_beside_a_stored_image_is_not_held_because_it_may_need_n
         await burst.bursts.on_content(ImageChanged(replace(name(40), tag="v0"), blob(40), 0.0))
         await burst.arrive([40])
         assert burst.begun[-1] == 40
+
+
+async def test_a_retry_is_not_held_because_it_may_have_to_prove_an_outage(autojump_clock):
+    async with a_burst() as burst:
+        await burst.arrive(range(30))
+        await trio.sleep(MAX_HOLD)
+        burst.begun.clear()
+        await burst.arrive(range(30))
+        assert burst.begun == [*range(30)]
+
+
+async def test_an_image_that_was_deleted_is_held_like_a_new_one(autojump_clock):
+    async with a_full_queue() as burst:
+        await burst.bursts.on_content(ImageChanged(name(0), blob(0), 0.0))
+        await burst.bursts.on_content(ImageRemoved(name(0)))
+        await burst.arrive([0])
+        assert burst.begun == [*range(LIMIT)]
 
 
 async def test_a_few_pulls_are_not_held_behind_an_image_with_many_layers(autojump_clock):

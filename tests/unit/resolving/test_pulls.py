@@ -9,6 +9,7 @@ import trio
 from fakes.lone_resolver import LAYER, ROOT, STARTED_AT
 from fakes.memory_peers import MemoryRouter
 from spegel_gossip.admission.names import Action
+from spegel_gossip.endpoint.bursts import MAX_HOLD
 from spegel_gossip.interfaces.content import BlobAdded
 from spegel_gossip.interfaces.declines import (
     DeclineReason,
@@ -362,3 +363,23 @@ async def test_a_blob_is_probed_only_under_a_requested_name_that_allows_probes(s
 
     assert not await blobs.is_served_upstream(ROOT)
     assert len(node.sent) == probes
+
+
+@pytest.mark.parametrize("may_hang", [False, True])
+async def test_the_wait_in_a_burst_counts_only_if_the_runtime_has_a_timeout(node, may_hang):
+    node.hold(APP)
+    node.result = SILENT
+
+    assert await node.is_resolved_by_cluster(APP, may_hang=may_hang, waited=MAX_HOLD) == may_hang
+
+
+@pytest.mark.parametrize(("waited", "is_retry"), [(0.0, True), (MAX_HOLD, False)])
+async def test_a_pull_that_arrived_beside_another_is_not_its_retry(node, waited, is_retry):
+    node.hold(APP)
+    await node.observe(FOUND)
+    node.result = THROTTLED
+    assert not await node.is_resolved_by_cluster(APP)
+
+    await trio.sleep(MAX_HOLD)
+
+    assert await node.is_resolved_by_cluster(APP, waited=waited) == is_retry
