@@ -160,7 +160,7 @@ class ClusterCatalog:
 
     def rows(self, config: NodeConfig, *, is_partial: bool = False) -> Iterator[ClusterImageShape]:
         """Yield the rows of the `images` table. `is_partial` is whether a member's images are missing."""
-        doubt = "" if self.are_seeds_checked else "the check of the seed addresses ran out of time"
+        doubt = "" if self.are_seeds_checked else "the check of the seed addresses has not finished"
         if self.unreachable:
             doubt = f"{CoverGap.UNREACHABLE.reason} on {format_names(sorted(self.unreachable))}"
         for (repository, digest), copies in self._images.items():

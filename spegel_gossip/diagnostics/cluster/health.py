@@ -258,4 +258,4 @@ def _not_joined(seed_check: SeedCheck, own_name: str) -> Iterator[tuple[str, Rep
     if not seed_check.is_complete:
         summary = "this report may omit nodes that never joined the cluster"
         remedy = "check that the node can reach DNS or the Kubernetes API"
-        yield own_name, ReportedFinding(Check.JOINED, "warn", "seed discovery timed out", summary, remedy)
+        yield own_name, ReportedFinding(Check.JOINED, "warn", "seed discovery has failed", summary, remedy)

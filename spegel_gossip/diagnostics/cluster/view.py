@@ -338,6 +338,8 @@ class ClusterView:
                 seeds = await self._find_seeds()
         except trio.TooSlowError:
             return SeedCheck(is_complete=False)
+        if not seeds and self._config.discovers_all_nodes:  # A lookup that works lists at least this node.
+            return SeedCheck(is_complete=False)
         members = self._members()
         names = {
             address: detail.member.name for detail in members for address in detail.member.record.addresses

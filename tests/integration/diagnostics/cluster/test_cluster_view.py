@@ -324,11 +324,14 @@ async def test_a_dead_member_whose_address_has_a_new_name_leaves_no_doubt(cluste
     assert (await cluster.view().images({}))["unreachable"] == {}
 
 
-async def test_seeds_that_cannot_be_looked_up_make_cover_unknown(cluster, monkeypatch):
+@pytest.mark.parametrize("hangs", [True, False])
+async def test_seeds_that_cannot_be_looked_up_make_cover_unknown(cluster, monkeypatch, hangs):
     cluster.members[0].images = encode([held_image(1)])
     view = cluster.view(seed_dns="peers.example")
-    monkeypatch.setattr("spegel_gossip.diagnostics.cluster.view.DISCOVERY_TIMEOUT", 0)
-    monkeypatch.setattr(view, "_find_seeds", trio.sleep_forever)
+    cluster.seeds = []
+    if hangs:
+        monkeypatch.setattr("spegel_gossip.diagnostics.cluster.view.DISCOVERY_TIMEOUT", 0)
+        monkeypatch.setattr(view, "_find_seeds", trio.sleep_forever)
 
     (row,) = (await view.images({}))["images"]
 
