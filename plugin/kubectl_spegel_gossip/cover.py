@@ -84,7 +84,9 @@ class Prediction:
     def __init__(self, catalog: Json, left_out: LeftOut) -> None:
         # A mirror that does not tell the unreachable members apart lists them as missing.
         silent = catalog["unreachable" if "unreachable" in catalog else "missing"]
-        unreachable = sorted(one for one in silent if not left_out.includes(one))
+        unreachable = sorted(
+            one for one in silent if not (left_out.includes(one) or left_out.is_no_node(one))
+        )
         uncounted = sorted(one for one in catalog["missing"] if not left_out.includes(one))
 
         self.doubt = ""

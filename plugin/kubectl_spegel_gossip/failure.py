@@ -31,6 +31,9 @@ MAX_BACK_OFF: Final = 300.0
 
 _OUTAGES: Final = {"registry-fails", *(code for code, cause in BY_CODE.items() if cause.is_outage)}
 _NO_CONNECTION: Final = {"unreachable", "dns", "proxy"}
+_ABOUT_ANY_REQUEST: Final = {401, 403, 429, 502, 503, 504}
+"""Statuses that a registry does not send merely because a layer was requested as a manifest."""
+
 _HUB_HOSTS: Final = {"docker.io": "registry-1.docker.io"}
 
 
@@ -132,7 +135,7 @@ def _explain_reply(evidence: Evidence, reply: Reply) -> Answer:
     error, is_layer = direct.error, evidence.error.is_about_blob
     if is_layer and direct.cause.code == "blob-missing":
         answer = _infer(evidence, LAYER_NOT_FOUND)
-    elif is_layer and error.status and "/manifests/" in error.url:
+    elif is_layer and error.status and error.status not in _ABOUT_ANY_REQUEST and "/manifests/" in error.url:
         answer = _infer(evidence, LAYER_AS_MANIFEST)
     elif direct.cause.code == "timeout" and (probe := direct.probe) and probe["code"] in _NO_CONNECTION:
         # containerd tries to connect for minutes before it says so, and the mirror does not wait for that.

@@ -34,6 +34,10 @@ class LeftOut:
         owners = (one.node for one in self._release.mirrors if one.pod["status"].get("podIP") == host)
         return next(owners, member) in self.names
 
+    def is_no_node(self, member: str) -> bool:
+        """Return whether a member is known to run no pods, such as a dead one whose Node has been deleted."""
+        return bool(self._nodes) and ":" not in member and member not in {*self.served, *self.names}
+
     def confining(self, pod_spec: Json) -> tuple[str, ...]:
         """Return the nodes that a pod is on or may be scheduled on, if none of them has a working mirror.
 

@@ -170,6 +170,17 @@ def test_a_registry_that_cannot_parse_a_layer_as_a_manifest_is_not_blamed(scene)
     assert (found["cause"], "500" in found["registry_error"]) == ("hidden-download", True)
 
 
+def test_a_refusal_explains_a_layer_although_it_was_requested_as_a_manifest(scene):
+    scene.registry.blob_path(scene.image.blobs[-1].digest).unlink()
+    scene.fail_pull(LOGIN)
+    scene.cluster.set(secrets=[])
+
+    found = scene.why()
+
+    assert "says nothing about the layer" not in found["reason"]
+    assert (found["cause"], found["is_inferred"]) == ("denied", False)
+
+
 @pytest.mark.matrix
 @pytest.mark.parametrize(
     ("flags", "rights", "obstacle"),

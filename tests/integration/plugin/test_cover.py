@@ -373,6 +373,16 @@ def test_a_node_that_is_down_is_no_firewall(cluster, mirrors, cover, member):
     assert (result.code, "leaves out any pod that starts on n3" in result.stdout) == (0, True)
 
 
+@pytest.mark.parametrize(("rights", "code"), [(None, 0), ([["pods", ""]], 1)], ids=["listed", "unknown"])
+def test_a_dead_member_whose_node_was_deleted_is_no_firewall(cluster, mirrors, cover, rights, code):
+    cluster.set(nodes=[node("n1"), node("n2")], rights=rights)
+    mirrors.rows, mirrors.catalog["unreachable"] = [in_doubt("r.io/app:v1")], {"n3": ""}
+
+    result = cover(pod("api", "r.io/app:v1"))
+
+    assert (result.code, "the peer port fails on n3" in result.stdout) == (code, bool(code))
+
+
 def test_a_namespace_without_pods_is_no_all_clear(mirrors, plugin):
     result = plugin.run("cover", "-n", "shpo")
 
