@@ -63,6 +63,7 @@ def test_values_from_before_the_feature_get_the_default_port(render):
         ('spegelGossip.podClients=["10.244.0.0"]', "podClients"),
         ('spegelGossip.podImages=[".*"]', "does not begin with a registry's name"),
         ('spegelGossip.podImages=["library/alpine"]', "does not begin with a registry's name"),
+        ('spegelGossip.podImages=["docker.io/*"]', "end the entry at the slash"),
         ('spegelGossip.podImages=[""]', "podImages"),
         ("service.pods.port=21502", "service.pods.port must differ"),
     ],

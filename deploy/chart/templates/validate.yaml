@@ -40,6 +40,8 @@
 {{- range $settings.podImages }}
 {{- if not (regexMatch `^\^?(localhost|[\w\\\[\]-]*[.:][\w\\\[\].:-]+)(/|$)` .) }}
 {{- $problems = append $problems (printf "spegelGossip.podImages: %q does not begin with a registry's name. Write one registry and the start of its repositories, such as docker.io/library/." .) }}
+{{- else if regexMatch "^[^/]*/[*+?]" . }}
+{{- $problems = append $problems (printf "spegelGossip.podImages: %q is not a regular expression. For all of a registry's repositories, end the entry at the slash." .) }}
 {{- end }}
 {{- end }}
 {{- range concat ($settings.registryFilters | default list) ($settings.resolvePolicies | default list) ($settings.tagPolicies | default list) ($settings.minCopiesMatches | default list) ($settings.warm | default list) ($settings.warmUpdatesMatches | default list) }}
