@@ -39,7 +39,7 @@ PROGRESS_TIMEOUT: Final = 3 * PROBE_PATIENCE
 class Pods:
     def __init__(self, parts: Parts, listener: socket.socket, copier: ImageCopier, spares: Spares) -> None:
         config, history = parts.config, parts.swarm.engine.pulls.history
-        self._background = background = Background()
+        self._background = background = Background(parts.swarm.measuring_cpu)
         registry = PublicRegistry(
             parts.pull_path.prober,
             background,

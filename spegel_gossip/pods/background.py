@@ -2,12 +2,14 @@
 
 import math
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager
 
 import trio
 
 
 class Background:
-    def __init__(self) -> None:
+    def __init__(self, measuring_cpu: Callable[[], AbstractContextManager[None]]) -> None:
+        self._measuring_cpu = measuring_cpu
         # Each caller has a limit on its own tasks.
         self._tasks, self._queued = trio.open_memory_channel[Callable[[], Awaitable[object]]](math.inf)
 
@@ -17,4 +19,8 @@ class Background:
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
             async for task in self._queued:
-                nursery.start_soon(task)
+                nursery.start_soon(self._run, task)
+
+    async def _run(self, task: Callable[[], Awaitable[object]]) -> None:
+        with self._measuring_cpu():
+            await task()

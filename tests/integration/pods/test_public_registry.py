@@ -1,6 +1,7 @@
 """A download against registries that misbehave. They listen on the loopback address."""
 
 import re
+from contextlib import nullcontext
 from functools import partial
 
 import pytest
@@ -34,7 +35,7 @@ async def start(nursery, respond, **settings):
     endpoint = RegistryEndpoint(f"http://127.0.0.1:{listener.socket.getsockname()[1]}/v2", **settings)
     return PublicRegistry(
         RegistryProber(lambda _registry: RuntimeView(endpoints=(endpoint,), environment={})),
-        Background(),
+        Background(nullcontext),
         float,
     )
 

@@ -9,6 +9,7 @@ import trio
 from fakes.memory_store import MemoryStore
 from spegel_gossip.oci.digest import Digest
 from spegel_gossip.routing.directory.engine import Directory
+from spegel_gossip.swarm.contention import CpuDelay
 from spegel_gossip.swarm.messages import REPORT_INTERVAL, TICK_INTERVAL
 from spegel_gossip.swarm.node import SwarmNode
 from spegel_gossip.transfer.config import TransferConfig
@@ -52,3 +53,24 @@ async def test_ticks_slow_down_between_downloads_and_do_not_count_as_lag(autojum
 
     await begin_download(b"second")
     assert await gaps_in(0.45) == pytest.approx([TICK_INTERVAL] * 3)
+
+
+async def test_busy_cpus_stretch_the_timeouts_of_a_download_outside_the_swarm(autojump_clock, nursery):
+    directory = Directory("a", 1, "", max_datagram=1_000, rng=random.Random(1))
+    engine = SwarmNode(directory, random.Random(1))
+    peers = Peers(router=None, client=None, config=TransferConfig(), contention=engine.contention)
+    swarm = Swarm(
+        engine,
+        store=MemoryStore(),
+        peers=peers,
+        send=lambda *_: None,
+        cpu_delay=lambda: CpuDelay(waiting=trio.current_time() / 2, throttled=0),
+    )
+    await nursery.start(swarm.run)
+    await trio.sleep(1)
+
+    with swarm.measuring_cpu():
+        await trio.sleep(1)
+        assert peers.stretched(1) == pytest.approx(2)
+    await trio.sleep(1)
+    assert peers.stretched(1) == 1
