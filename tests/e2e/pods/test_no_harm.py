@@ -42,6 +42,7 @@ def test_no_pull_waits_for_a_base_even_if_they_share_its_layers(pod, lab):
     with pod.in_background(pod.skopeo, a, base_name) as build:
         wait_arriving(a)
         wait_until(lambda: len(download_ports(a)) == 4, what="four downloads")
+        lab.registry.namespace.limit_bandwidth(1)
         for port in (hanging := download_ports(a)):
             a.namespace.black_hole(port=port)
         lab.registry.namespace.lift_bandwidth_limit()
@@ -63,6 +64,8 @@ def test_bases_stay_within_the_budget_and_the_least_recently_used_leaves(pod, la
     for name, image in ((names[0], first), (names[1], second), (names[0], first), (names[2], third)):
         pod.skopeo(a, name)
         wait_stored(a, image)
+        # Until then, the image counts as being added, and cannot be displaced.
+        wait_until(lambda name=name: f"in pods image={name}" in a.log.read_text(), what="the end of storing")
 
     assert bases(a) == {first.root.digest, third.root.digest}
     wait_until(lambda: second.digests.isdisjoint(a.containerd.digests()), what="the old layers to go")

@@ -20,7 +20,7 @@ EXTERNAL_CONFIG = Path("/etc/containerd/config.toml")
 
 # Without CAP_SYS_RESOURCE runc may not lower oom_score_adj, and no pod starts.
 _NO_OOM_SCORE = "restrict_oom_score_adj = true"
-_IMPORTED = Path("/etc/containerd/lab.toml")
+_IMPORTED = Path("/etc/containerd/conf.d/lab.toml")
 
 
 @dataclass(frozen=True)
