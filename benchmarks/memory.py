@@ -15,12 +15,12 @@ from pathlib import Path
 
 from benchmarks import contestants
 from benchmarks.harness import Bench, run
-from benchmarks.programs import children
 from e2e.herds import Herd
 from lab import images
 from lab.cluster import Lab
 from lab.containerd import NEWEST
 from lab.node import Node
+from lab.process import children
 from lab.registry import HOST
 from spegel_gossip.transfer.config import TransferConfig
 

@@ -4,7 +4,7 @@ import base64
 import os
 import re
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from http import HTTPStatus
 from http.client import HTTPConnection
 from pathlib import Path
@@ -16,7 +16,7 @@ from lab.containerd import Containerd, containerd_build
 from lab.network import Namespace
 from lab.node import PROGRAM
 from lab.ports import free_port
-from lab.process import Process
+from lab.process import Process, children
 
 HTTP_TIMEOUT = 120.0
 HOST = "127.0.0.1"
@@ -147,12 +147,3 @@ def write_key(directory: Path) -> Path:
     key.write_text(base64.b64encode(os.urandom(32)).decode() + "\n")
     key.chmod(0o600)
     return key
-
-
-def children(pid: int) -> list[int]:
-    """Return the child processes of all threads of a process."""
-    found = []
-    for path in Path(f"/proc/{pid}/task").glob("*/children"):
-        with suppress(OSError):  # the thread has ended
-            found += map(int, path.read_text().split())
-    return found

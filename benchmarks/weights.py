@@ -7,7 +7,7 @@ from pathlib import Path
 
 from lab.cgroups import own_cgroups
 from lab.cluster import missing_for_lab
-from lab.process import Process
+from lab.process import Process, children
 
 CORE = 1024
 """The weight of a request for one core, and the default weight of a cgroup such as system.slice."""
@@ -76,6 +76,4 @@ def _move(pids: Iterable[int], path: Path) -> None:
 def _with_descendants(pids: Iterable[int]) -> Iterator[int]:
     for pid in pids:
         yield pid
-        with suppress(FileNotFoundError, ProcessLookupError):  # it has exited
-            for children in Path(f"/proc/{pid}/task").glob("*/children"):
-                yield from _with_descendants(map(int, children.read_text().split()))
+        yield from _with_descendants(children(pid))

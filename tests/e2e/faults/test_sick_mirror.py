@@ -3,14 +3,13 @@
 import itertools
 import os
 import signal
-import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
 
 from lab import images
-from lab.process import wait_until
+from lab.process import children, wait_until
 from lab.sickness import LogPipe, StateDisk, few_descriptors, no_new_threads
 
 NODES = 2
@@ -34,13 +33,6 @@ def blobs_from_registry(lab, image, reference):
     lab.nodes[1].containerd.pull(reference)
     assert lab.nodes[1].containerd.wrong_digests(image.digests) == []
     return sum(one.is_blob for one in lab.registry.requests())
-
-
-def children(node):
-    listing = subprocess.run(
-        ["ps", "-o", "pid=", "--ppid", str(node.process.pid)], capture_output=True, check=False
-    )
-    return set(map(int, listing.stdout.split()))
 
 
 def assert_recovers(lab):
@@ -139,10 +131,10 @@ def test_a_pull_continues_at_the_registry_when_its_mirror_stops_in_mid_layer(lab
     holder, node = lab.nodes
     lab.start_nodes()
     # The release must also work with a watchdog that has been restarted.
-    wait_until(lambda: children(node), what="the watchdog")
-    (first,) = children(node)
+    wait_until(lambda: children(node.process.pid), what="the watchdog")
+    (first,) = children(node.process.pid)
     os.kill(first, signal.SIGKILL)
-    wait_until(lambda: children(node) - {first}, what="another watchdog")
+    wait_until(lambda: set(children(node.process.pid)) - {first}, what="another watchdog")
     node.log.write_text("")
     held = held_image(lab, 6 * images.MIB)
     holder.namespace.limit_bandwidth(20)

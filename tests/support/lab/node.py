@@ -19,7 +19,7 @@ from lab.cgroups import mount_version_2
 from lab.containerd import Containerd
 from lab.cover import cover_in
 from lab.network import API_SERVER_ADDRESS, Namespace
-from lab.process import WAIT_TIMEOUT, CommandError, Process, run, tail, wait_until
+from lab.process import WAIT_TIMEOUT, CommandError, Process, awaiting_children, run, tail, wait_until
 
 MIRROR_PORT = 21500
 PEER_PORT = 21501
@@ -349,7 +349,8 @@ class Node:
 
     def _ended(self, number: signal.Signals) -> int:
         process = self.process
-        process.signal(number)
-        status = process.wait()
+        with awaiting_children(process.pid):  # The watchdog keeps the mirror's port for a moment longer.
+            process.signal(number)
+            status = process.wait()
         self._process = None
         return status

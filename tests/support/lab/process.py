@@ -9,7 +9,8 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 BASE_PYTHON = str(Path(sys.base_prefix, "bin/python3").resolve())
@@ -20,6 +21,8 @@ WAIT_TIMEOUT = 90.0
 
 STOP_TIMEOUT = 40.0
 """Seconds between SIGTERM and SIGKILL; our node drains for up to 25."""
+
+CHILD_TIMEOUT = 5.0
 
 POLL_INTERVAL = 0.02
 MAX_POLL_INTERVAL = 0.2
@@ -91,6 +94,31 @@ def wait_until(
             raise TimeoutError(f"gave up after {waited:.1f} s of waiting for {what}{why}\n{shown}")
         time.sleep(min(max(POLL_INTERVAL, POLL_SHARE * waited), MAX_POLL_INTERVAL))
     return time.monotonic() - started_at
+
+
+def children(pid: int) -> list[int]:
+    """Return the child processes of all threads of a process."""
+    found = []
+    for path in Path(f"/proc/{pid}/task").glob("*/children"):
+        with suppress(OSError):  # the thread has ended
+            found += map(int, path.read_text().split())
+    return found
+
+
+@contextmanager
+def awaiting_children(pid: int) -> Iterator[None]:
+    """After the block, give the present children of a process a few seconds to exit."""
+    present = children(pid)
+    yield
+    with suppress(TimeoutError):
+        wait_until(lambda: all(map(_has_exited, present)), what="children to exit", timeout=CHILD_TIMEOUT)
+
+
+def _has_exited(pid: int) -> bool:
+    try:
+        return "\nState:\tZ" in Path(f"/proc/{pid}/status").read_text()
+    except OSError:
+        return True
 
 
 class Process:
