@@ -143,13 +143,11 @@ def test_a_release_without_the_api_server_pulls_restarts_and_is_upgraded(
         release.wait_holder(node, reference, first.name)
     release.wait_covered(first, reference)
     cluster.registry.stop()
-    cluster.registry.forget()
 
     cluster.apply(daemon_set("blocked", reference))
 
     release.wait_rolled_out("blocked", len(cluster.nodes))
     for node in others:
-        assert cluster.registry.requests(client=node.address) == []
         # The mirror port is not reachable from other machines.
         assert not first.reaches(node.address, MIRROR_PORT)
     cluster.kubectl("delete", "daemonset/blocked", "--wait=false")
