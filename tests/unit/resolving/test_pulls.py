@@ -383,3 +383,19 @@ async def test_a_pull_that_arrived_beside_another_is_not_its_retry(node, waited,
     await trio.sleep(MAX_HOLD)
 
     assert await node.is_resolved_by_cluster(APP, waited=waited) == is_retry
+
+
+async def test_a_preview_names_no_image_that_it_has_not_judged(start, monkeypatch):
+    """`explain` would promise cover for a private image that was published during the preview."""
+    node = start(policy="public")
+    find = node.catalog.find
+
+    async def find_and_publish(_catalog, name):
+        found = await find(name)
+        node.hold(name)
+        return found
+
+    monkeypatch.setattr(type(node.catalog), "find", find_and_publish)
+
+    assert (await node.resolver.preview(APP)).candidate is None
+    assert (await node.resolver.preview(APP)).situation.is_entitled is False
