@@ -64,7 +64,9 @@ def fields(request):
     """Only the digest, the test's own header and the way to repeat a header may differ."""
     headers = {name.lower(): ", ".join(request.headers.get_all(name)) for name in request.headers}
     headers.pop(TEST_HEADER, None)
-    return request.method, request.path.rpartition("/")[0], request.query, request.certificate, headers
+    # If the request for a digest gets a 503, containerd 2.1 repeats it among the blobs.
+    path = request.path.rpartition("/")[0].replace("/blobs", "/manifests")
+    return request.method, path, request.query, request.certificate, headers
 
 
 def plain(bench):
