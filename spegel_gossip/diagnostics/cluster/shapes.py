@@ -214,7 +214,7 @@ class CatalogShape(TypedDict):
 
     unreachable: dict[str, str]
     """The nodes whose peer port fails, with the evidence. While there are any, no image is `covered`.
-    Nor is any if the check of the seed addresses times out. Unless all members serve image layouts, seeds
+    Nor is any if the check of the seed addresses fails. Unless all members serve image layouts, seeds
     that are no members count too, and so do dead members that discovery has not dropped.
     """
 
