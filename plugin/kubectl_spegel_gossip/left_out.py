@@ -35,7 +35,7 @@ class LeftOut:
         return next(owners, member) in self.names
 
     def is_no_node(self, member: str) -> bool:
-        """Return whether a member is known to run no pods, such as a dead one whose Node has been deleted."""
+        """Return whether a member is known to run no pods, as after the deletion of its Node."""
         return bool(self._nodes) and ":" not in member and member not in {*self.served, *self.names}
 
     def confining(self, pod_spec: Json) -> tuple[str, ...]:

@@ -57,7 +57,8 @@ class Bursts:
         self._unfinished: BoundedTable[Reference, None] = BoundedTable(MAX_UNFINISHED)
         """The names that were let in, and have no image yet.
 
-        Another pull of one shares its downloads, or is a retry, which may need all 30 s to prove an outage.
+        A second pull of such a name is not held. It either shares the first pull's downloads, or is a retry,
+        which may need all of containerd's 30 s to prove an outage.
         """
 
         self._begun_at: deque[float] = deque()

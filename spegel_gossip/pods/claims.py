@@ -2,7 +2,7 @@
 
 A claim never expires. A node that gets nothing from the claimant names it in a second request, and so takes
 the claim over. No pull knows of claims, so no pull ever waits for a base. While a node joins or leaves,
-the rings can name different owners, and each of those lets one node download the digest.
+the rings can name different owners, and each owner lets one node download the digest.
 """
 
 from typing import Final

@@ -277,7 +277,7 @@ class Resolver:
         choice, situation, decision = prediction.choice, prediction.situation, prediction.decision
         if latest is not None and latest.cover is Cover.CONTRADICTED and not situation.is_declared_down:
             decision = choice.explain(NameDecision(Action.DEFER, DeclineReason.CONTRADICTED))
-        # Under that policy, the choice has looked up nothing.
+        # Under the policy `registry`, the chooser has not looked the name up.
         known = await self._catalog.find(name) if situation.policy is ResolvePolicy.REGISTRY else choice.known
         return Preview(choice.candidate or next(iter(known), None), situation, decision, was_refused)
 

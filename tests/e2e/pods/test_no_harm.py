@@ -64,7 +64,7 @@ def test_bases_stay_within_the_budget_and_the_least_recently_used_leaves(pod, la
     for name, image in ((names[0], first), (names[1], second), (names[0], first), (names[2], third)):
         pod.skopeo(a, name)
         wait_stored(a, image)
-        # Until then, the image counts as being added, and cannot be displaced.
+        # Until the mirror logs this line, the image counts as being added, and cannot be displaced.
         wait_until(lambda name=name: f"in pods image={name}" in a.log.read_text(), what="the end of storing")
 
     assert bases(a) == {first.root.digest, third.root.digest}
