@@ -170,6 +170,6 @@ def make_cluster_view(parts: Parts, reporter: Reporter, use: MirrorUse | None) -
         parts.config,
         collector,
         members=parts.gossip.details,
-        find_seeds=parts.seeds,
+        find_seeds=parts.seeds.look_up,
         is_removed=parts.gossip.roster.is_removed,
     )

@@ -42,8 +42,8 @@ from spegel_gossip.diagnostics.cluster.shared_poll import BACKGROUND_TIMEOUT, Sh
 from spegel_gossip.diagnostics.cluster.speed import ClusterPulls, export_time_ratios, speed
 from spegel_gossip.diagnostics.cluster.traffic import ClusterTraffic
 from spegel_gossip.interfaces.routing import Peer
+from spegel_gossip.membership.discovery.seeds import SeedLookup
 from spegel_gossip.membership.gossip.findings import died
-from spegel_gossip.swim.address import Address
 from spegel_gossip.swim.introspection import MemberDetail
 from spegel_gossip.swim.member import Member, MemberState
 
@@ -83,7 +83,7 @@ class ClusterView:
         collector: Collector,
         *,
         members: Callable[[], Sequence[MemberDetail]],
-        find_seeds: Callable[[], Awaitable[Sequence[Address]]],
+        find_seeds: Callable[[], Awaitable[SeedLookup]],
         is_removed: Callable[[Member], bool],
     ) -> None:
         self._config = config
@@ -335,10 +335,8 @@ class ClusterView:
         """Find the seed addresses that belong to no live member."""
         try:
             with trio.fail_after(DISCOVERY_TIMEOUT):
-                seeds = await self._find_seeds()
+                lookup = await self._find_seeds()
         except trio.TooSlowError:
-            return SeedCheck(is_complete=False)
-        if not seeds and self._config.discovers_all_nodes:  # A lookup that works lists at least this node.
             return SeedCheck(is_complete=False)
         members = self._members()
         names = {
@@ -353,7 +351,7 @@ class ClusterView:
         known = {address for member in present for address in member.record.addresses}
         # A dual-stack name lists each node twice, even if the mirror listens on one family only.
         families = {":" in address.host for address in known}
-        unknown = [seed for seed in seeds if seed not in known and (":" in seed.host) in families]
+        unknown = [seed for seed in lookup.addresses if seed not in known and (":" in seed.host) in families]
         # A member may be listed under an address that it does not advertise, so ask each address for its
         # name.
         try:
@@ -365,7 +363,8 @@ class ClusterView:
             return SeedCheck(is_complete=False)
         return SeedCheck(
             absent={names.get(address, str(address)): reason for address, reason in non_members.items()},
-            lists_all_nodes=self._config.discovers_all_nodes,
+            lists_all_nodes=self._config.discovers_all_nodes and lookup.is_complete,
+            is_complete=lookup.is_complete,
             removed=frozenset(detail.member.name for detail in members if self._is_removed(detail.member)),
         )
 

@@ -80,6 +80,7 @@ class KubernetesSeeds:
         member. `configure` sets the API server's address and the credentials.
         """
         self.name = f"--kubernetes-service {service}"
+        self.lists_all_nodes = True
         self._service = service
         self._rng = rng
         self._configure = configure

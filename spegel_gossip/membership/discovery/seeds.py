@@ -8,6 +8,7 @@ import socket
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
+from dataclasses import dataclass
 from math import inf
 from typing import Protocol
 
@@ -55,6 +56,10 @@ class SeedSource(Protocol):
     @property
     def name(self) -> str:
         """The label of this seed source in logs: the command-line flag and value that configure it."""
+
+    @property
+    def lists_all_nodes(self) -> bool:
+        """Whether the latest answer names every node, and not only some through which to join."""
 
     async def find(self) -> Sequence[Address]:
         """Return the current seed addresses. The list may be empty.
@@ -110,14 +115,24 @@ class NamedSeeds:
     ready.
     """
 
-    def __init__(self, flag: str, host: str, port: int) -> None:
+    def __init__(self, flag: str, host: str, port: int, *, lists_all_nodes: bool = False) -> None:
         host = in_cluster_domain(host)
         self.name = f"{flag} [{host}]:{port}" if ":" in host else f"{flag} {host}:{port}"
+        self.lists_all_nodes = lists_all_nodes
         self._host = host
         self._port = port
 
     async def find(self) -> Sequence[Address]:
         return await resolve(self._host, self._port)
+
+
+@dataclass(frozen=True, slots=True)
+class SeedLookup:
+    addresses: Sequence[Address]
+    """The unique addresses of all sources, in source order."""
+
+    is_complete: bool
+    """False if a source that gave no addresses may know of further nodes."""
 
 
 class Seeds:
@@ -132,7 +147,8 @@ class Seeds:
     ) -> None:
         """`hints` are addresses of nodes that may be gone, so no lookup returns them.
 
-        `on_listed` is called with the result of each lookup that all sources have answered.
+        `on_listed` is called with the result of each lookup that all sources have answered, if it names every
+        node.
         """
         self._hints = tuple(hints)
         self._answers: dict[str, Sequence[Address]] = {}
@@ -152,7 +168,11 @@ class Seeds:
         return [*(address for answer in self._answers.values() for address in answer), *self._hints]
 
     async def __call__(self, *, within: float = inf) -> Sequence[Address]:
-        """Return the unique addresses of all sources, in source order.
+        """Return only the addresses that `look_up` finds."""
+        return (await self.look_up(within=within)).addresses
+
+    async def look_up(self, *, within: float = inf) -> SeedLookup:
+        """Query all sources.
 
         Sources that take longer than `within` seconds are skipped, without counting as failed.
         """
@@ -164,9 +184,12 @@ class Seeds:
         addresses = [address for source in self._sources for address in found.get(source.name, ())]
         unique = tuple(dict.fromkeys(addresses))
         SEEDS.set(len(unique))
-        if len(found) == len(self._timeouts):
+        # A source that works lists at least one node.
+        working = [source for source in self._sources if found.get(source.name)]
+        lists_all_nodes = any(source.lists_all_nodes for source in working)
+        if lists_all_nodes and len(found) == len(self._timeouts):
             self._on_listed(unique)
-        return unique
+        return SeedLookup(unique, is_complete=lists_all_nodes or len(working) == len(self._sources))
 
     async def _query(self, source: SeedSource, found: dict[str, Sequence[Address]]) -> None:
         timeout = self._timeouts[source.name]

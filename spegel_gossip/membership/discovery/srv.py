@@ -33,6 +33,7 @@ class SrvSeeds:
     def __init__(self, domain: str, *, rng: random.Random, servers: Sequence[Address] = ()) -> None:
         """`servers` are the name servers to use. By default, /etc/resolv.conf is read for every query."""
         self.name = f"--seed-dns {domain}"
+        self.lists_all_nodes = False
         self._domain = domain
         self._rng = rng
         self._servers = servers
@@ -59,6 +60,7 @@ class SrvSeeds:
                 nursery.start_soon(look_up, host, port)
         if failures and not found:
             raise DiscoveryError(failures[0])
+        self.lists_all_nodes = len(chosen) == len(targets) and not failures
         return sorted(found)
 
     async def _targets(self) -> Sequence[tuple[str, int]]:

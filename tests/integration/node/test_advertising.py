@@ -22,6 +22,7 @@ class NameServer:
     """A seed source that responds after a delay."""
 
     name = "--seed-dns peers"
+    lists_all_nodes = True
 
     def __init__(self, *addresses: Address, seconds: float) -> None:
         self.addresses = addresses

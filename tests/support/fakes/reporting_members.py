@@ -19,6 +19,7 @@ from spegel_gossip.diagnostics.cluster.collector import (
 from spegel_gossip.diagnostics.cluster.reports import PullerReport, ReportedImage, StatusReport
 from spegel_gossip.diagnostics.cluster.view import ClusterView
 from spegel_gossip.interfaces.messages import encode
+from spegel_gossip.membership.discovery.seeds import SeedLookup
 from spegel_gossip.membership.gossip.roster import DiscoveryRoster
 from spegel_gossip.net.wire.client import PeerClient
 from spegel_gossip.net.wire.credentials import Credentials
@@ -81,6 +82,7 @@ class ReportingMembers:
         self._stack = stack
         self.members: list[ReportingMember] = []
         self.seeds: list[Address] = []
+        self.are_seeds_complete = True
 
     async def add(self, name, *, keyring=KEYRING, is_frozen=False, has_reports=True, **fields):
         """Start a member. A frozen one lets clients connect and never responds."""
@@ -108,7 +110,7 @@ class ReportingMembers:
         async def find_seeds():
             if config.discovers_all_nodes:
                 roster.update(self.seeds, [member.detail().member for member in self.members])
-            return self.seeds
+            return SeedLookup(self.seeds, is_complete=self.are_seeds_complete)
 
         view = ClusterView(
             config,

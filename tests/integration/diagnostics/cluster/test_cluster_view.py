@@ -328,7 +328,7 @@ async def test_a_dead_member_whose_address_has_a_new_name_leaves_no_doubt(cluste
 async def test_seeds_that_cannot_be_looked_up_make_cover_unknown(cluster, monkeypatch, hangs):
     cluster.members[0].images = encode([held_image(1)])
     view = cluster.view(seed_dns="peers.example")
-    cluster.seeds = []
+    cluster.seeds, cluster.are_seeds_complete = [cluster.members[0].address], hangs
     if hangs:
         monkeypatch.setattr("spegel_gossip.diagnostics.cluster.view.DISCOVERY_TIMEOUT", 0)
         monkeypatch.setattr(view, "_find_seeds", trio.sleep_forever)

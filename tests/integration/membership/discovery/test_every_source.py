@@ -27,6 +27,7 @@ class Known:
     """A source that always answers."""
 
     name = "known"
+    lists_all_nodes = False
 
     async def find(self) -> Sequence[Address]:
         return [OTHER]

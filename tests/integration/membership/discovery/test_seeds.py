@@ -12,6 +12,7 @@ from spegel_gossip.membership.discovery.seeds import (
     MAX_TIMEOUT,
     DiscoveryError,
     NamedSeeds,
+    SeedLookup,
     Seeds,
 )
 from spegel_gossip.swim.address import Address
@@ -56,8 +57,9 @@ async def names() -> Names:
 class Canned:
     """A source that returns a scripted result."""
 
-    def __init__(self, name: str, addresses: Sequence[Address] | None) -> None:
+    def __init__(self, name: str, addresses: Sequence[Address] | None, *, lists_all_nodes=False) -> None:
         self.name = name
+        self.lists_all_nodes = lists_all_nodes
         self.addresses = addresses
 
     async def find(self) -> Sequence[Address]:
@@ -114,6 +116,42 @@ async def test_a_failing_source_does_not_affect_other_sources() -> None:
 
     assert await seeds() == (A,)
     assert seeds.failures == {"broken": "cannot say"}
+
+
+@pytest.mark.parametrize(
+    ("static", "discovered", "is_complete", "is_listed"),
+    [
+        ([], [], True, False),
+        ([[A]], [], True, False),
+        ([[A], None], [], False, False),
+        ([[A]], [[A, B]], True, True),
+        ([[A]], [None], False, False),
+        ([[A]], [[]], False, False),
+        ([None], [[A, B]], True, False),
+        ([], [None, [A, B]], True, False),
+    ],
+)
+async def test_a_lookup_is_complete_unless_a_failed_source_may_know_further_nodes(
+    static, discovered, is_complete, is_listed
+):
+    sources = [Canned(f"static-{number}", answer) for number, answer in enumerate(static)]
+    sources += [Canned(f"all-{number}", one, lists_all_nodes=True) for number, one in enumerate(discovered)]
+    listings = []
+
+    lookup = await Seeds(sources, on_listed=listings.append).look_up()
+
+    assert lookup.is_complete == is_complete
+    assert listings == ([lookup.addresses] if is_listed else [])
+
+
+@pytest.mark.parametrize("resolves", [True, False])
+async def test_a_static_seed_does_not_hide_a_failure_of_dns(names, resolves):
+    if resolves:
+        names.addresses["seeds.test"] = [A.host]
+    dns = NamedSeeds("--seed-dns", "seeds.test", PORT, lists_all_nodes=True)
+    seeds = Seeds([NamedSeeds("--seed", A.host, PORT), dns])
+
+    assert await seeds.look_up() == SeedLookup((A,), is_complete=resolves)
 
 
 class Slow(Canned):

@@ -11,8 +11,8 @@ from integration.membership.discovery.name_server import (
     NameServer,
     replying,
 )
-from spegel_gossip.membership.discovery.seeds import DiscoveryError
-from spegel_gossip.membership.discovery.srv import QUERY_TIMEOUT, SrvSeeds
+from spegel_gossip.membership.discovery.seeds import DiscoveryError, Seeds
+from spegel_gossip.membership.discovery.srv import MAX_TARGETS, QUERY_TIMEOUT, SrvSeeds
 from spegel_gossip.swim.address import Address
 
 
@@ -39,6 +39,23 @@ async def test_a_truncated_response_is_retried_over_tcp(nursery: trio.Nursery) -
     # The sample differs each time, so that joining nodes do not all use the same seeds.
     assert len(first) == len(second) == 16
     assert first != second
+
+
+@pytest.mark.parametrize(
+    ("count", "unresolved", "is_listed"),
+    [(MAX_TARGETS, [], True), (MAX_TARGETS + 1, [], False), (2, [("x" * 40 + ".invalid", 1)], False)],
+)
+async def test_a_node_is_not_taken_for_removed_if_only_some_targets_are_resolved(
+    nursery, count, unresolved, is_listed
+):
+    targets = [(f"10.0.{number}.1", 21501) for number in range(count)]
+    source = await seeds_of(nursery, NameServer(replying(flags=TRUNCATED), replying(*targets, *unresolved)))
+    listings = []
+
+    lookup = await Seeds([source], on_listed=listings.append).look_up()
+
+    assert lookup.is_complete
+    assert listings == ([lookup.addresses] if is_listed else [])
 
 
 async def test_a_failing_name_server_falls_back_to_the_next(

@@ -38,6 +38,7 @@ class JoiningNode:
     """A joining node and its DNS. Only `SEED` responds, and connections to other addresses time out."""
 
     name = "--seed-dns"
+    lists_all_nodes = True
 
     def __init__(self, state_dir, nursery):
         self.cache = MemberCache(state_dir)
